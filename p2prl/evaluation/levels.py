@@ -4,6 +4,7 @@ That takes evidence for each reward function in the score (`trust/reward_evidenc
 in all that is compared. Built-in graders score each completion by itself, and need none.
 """
 
+import shlex
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
@@ -66,7 +67,7 @@ def remedy(recipe: Recipe, levels: RewardLevels, doubt: Doubt) -> tuple[str, str
         return fix, f"p2prl recipe continue --set eval.completions=1{room}"
     if others:
         fix = f"the founder can judge versions by an absolute function ({', '.join(others)}), as with {{}}"
-        return fix, f"p2prl recipe continue --set eval.best_by={others[0]}{room}"
+        return fix, f"p2prl recipe continue --set eval.best_by={shlex.quote(others[0])}{room}"
     fix = (
         "the founder can add a function that scores each completion by itself to the reward file, and judge versions "
         "by it with {}, which gives it a weight of 0"

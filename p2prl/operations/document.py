@@ -1,5 +1,6 @@
 """Edit a recipe's TOML, and keep its comments. Pure."""
 
+import shlex
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -55,7 +56,7 @@ def set_values(document: TOMLDocument, settings: Settings) -> None:
             table = table[section]
             if not isinstance(table, dict):
                 name = ".".join(sections[:depth])
-                raise ConfigError(f"{name} is not a section of a recipe. Write --set {name}=VALUE")
+                raise ConfigError(f"{name} is not a section of a recipe. Write --set {shlex.quote(name)}=VALUE")
         if path == "environment.mix" and value:  # it replaces the single environment
             for other in ("name", "version", "params"):
                 if f"environment.{other}" not in settings:

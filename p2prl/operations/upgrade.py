@@ -101,7 +101,7 @@ def check_may_begin(home: Home, name: str, recipe: Recipe) -> None:
     convert = f"swarm create {file} --name" if recipe.learner.founder else f"recipe new --from {file}"
     raise ConfigError(
         f"no new run can begin with {name}, since {why}. To join a swarm that has it already, run a member's invite. "
-        f"To convert it: {home.command} {convert} {recipe.name[:60]}-new"
+        f"To convert it: {home.command} {convert} {shlex.quote(recipe.name[:60] + '-new')}"
     )
 
 

@@ -1,6 +1,7 @@
 """The Prometheus metrics of one node, in a registry of their own.
 
-Invariants: each series exists from the start, at 0; label values come from this file, never from peers or prompts.
+Invariants: each series exists from the start, at 0; something updates each metric, since an alert on any other would
+never fire; label values come from this file, never from peers or prompts.
 """
 
 import itertools
@@ -26,7 +27,6 @@ PAUSE_REASONS = (
     "no_peers",
     "disk_full",
     "clock_skew",
-    "stale_version",
 )
 LOOPS = tuple("admission disk election lag limits membership prune receive rollout status train weights".split())
 WEIGHTS_FAILURES = ("unreachable", "truncated", "too_large", "bad_record", "other")
@@ -34,7 +34,6 @@ STAGES = ("wait", "batch", "gradient", "optim", "publish")
 DIRECTIONS = ("in", "out")
 FRACTIONS = tuple(step / 10 for step in range(11))
 SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
-MILLISECONDS = (0.001, 0.003, 0.01, 0.03, 0.05, 0.1, 0.3, 1.0, 3.0)
 AGES = (0.0, 1.0, 2.0, 3.0, 5.0, 8.0, 13.0, 21.0, 34.0, 55.0, 89.0)  # staleness, in versions
 
 Metric = TypeVar("Metric", Counter, Gauge, Histogram)
@@ -86,8 +85,7 @@ class Metrics:
     def _add_work(self) -> None:
         """Add metrics of rollouts, groups and training."""
         add = self._add
-        outcomes = ("ok", "error", "abandoned")
-        self.rollout_groups = add(Counter, "rollout_groups", "Groups made", task=(self.environment,), outcome=outcomes)
+        self.rollout_groups = add(Counter, "rollout_groups", "Groups made", task=(self.environment,), outcome=("ok",))
         self.rollout_tokens = add(Counter, "rollout_tokens", "Tokens used", kind=("prompt", "completion"))
         self.rollout_duration = add(Histogram, "rollout_duration_seconds", "Time to make a group", SECONDS)
         self.rollout_reward = add(Histogram, "rollout_reward", "Reward of a completion", FRACTIONS)
@@ -127,13 +125,3 @@ class Metrics:
         # "states" are full weights, and "blobs" are weight deltas.
         self.disk_bytes = add(Gauge, "disk_bytes", "Bytes on disk", kind=("db", "states", "blobs", "checkpoints"))
         self.http_requests = add(Counter, "http_requests", "Requests to this API", route=("/healthz",), code=("200",))
-        # These names are published for dashboards, but nothing updates them yet.
-        add(Gauge, "rollouts_running", "Groups being made now")
-        add(Counter, "gossip_messages", "Messages exchanged with peers", direction=DIRECTIONS, kind=kinds)
-        add(Histogram, "peer_rtt_seconds", "Round trip to a peer", MILLISECONDS)
-        add(Counter, "audits", "Groups scored again", result=("ok", "failed"))
-        dropped = ("stale", "full", "duplicate")
-        add(Counter, "buffer_dropped_groups", "Groups that were never trained on", reason=dropped)
-        add(Counter, "log_messages", "Log lines", level=("debug", "info", "warning", "error", "critical"))
-        add(Gauge, "gpu_memory_bytes", "GPU memory in use", gpu=())
-        add(Gauge, "gpu_utilization_ratio", "GPU use, 0 to 1", gpu=())

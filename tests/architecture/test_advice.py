@@ -1,5 +1,6 @@
 """Advice can't be poisoned: the tree never tells anybody to install `p2prl` from PyPI, where the name is free."""
 
+import ast
 import re
 from pathlib import Path
 
@@ -7,6 +8,10 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = ("p2prl", "bin", "configs", "docs", "tests", ".ci", ".github")
 TEXTS = {".py", ".md", ".toml", ".txt", ".js", ".html", ".yml", ".json", ""}
 FROM_PYPI = re.compile(r"pip3? +(?:install|download)[^\n]*?[ '\"]p2prl\b(?![/.-])|\bp2prl\[[a-z]")
+BARE_IN_COMMAND = re.compile(
+    r"(?:(?:p2prl|command\}) (?:run|plan|export|(?:recipe|swarm|swarms) [a-z]+)|(?<!\w)--(?:recipe|join|from|home)) "
+    r"\{([\w.\[\]]*(?:\.name|_name|path|folder|address))\}"
+)
 PRINTERS = {"render.py", "options.py", "logs.py", "main.py"}
 
 
@@ -36,3 +41,24 @@ def test_commands_print_through_render_echo() -> None:
     """`echo` escapes control characters, which a peer or a recipe may have sent."""
     found = {path.name for path in (ROOT / "p2prl" / "cli").rglob("*.py") if "click.echo(" in path.read_text()}
     assert found <= PRINTERS, "use p2prl.cli.render.echo"
+
+
+def unquoted_in_commands(source: str) -> list[str]:
+    """Return the names and paths that f-strings put bare after a command or an option."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.JoinedStr):
+            parts = (
+                f"{{{ast.unparse(part.value)}}}" if isinstance(part, ast.FormattedValue) else ast.literal_eval(part)
+                for part in node.values
+            )
+            found += BARE_IN_COMMAND.findall("".join(parts))
+    return found
+
+
+def test_names_and_paths_in_commands_are_quoted() -> None:
+    """A recipe's name comes from a stranger, and a path may have spaces."""
+    assert unquoted_in_commands('f"{home.command} plan {recipe.name}"') == ["recipe.name"]
+    assert unquoted_in_commands('f"p2prl run {shlex.quote(recipe.name)}"') == []
+    found = {str(path): unquoted_in_commands(path.read_text("utf-8")) for path in (ROOT / "p2prl").rglob("*.py")}
+    assert {name: bare for name, bare in found.items() if bare} == {}

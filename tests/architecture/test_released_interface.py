@@ -33,6 +33,16 @@ RENAMED = {
     "group_answers": "group_sizes", "Lot": "WorkUnit", "LotRequest": "WorkUnitRequest",
 }  # fmt: skip
 REMOVED_FROM_SURFACE = {"wire", "weights.codec", "rollout.adapters", "HeldLots", "invite_is_whole"}
+REMOVED_FROM_SURFACE |= {
+    "p2prl_audits",
+    "p2prl_buffer_dropped_groups",
+    "p2prl_gossip_messages",
+    "p2prl_gpu_memory_bytes",
+    "p2prl_gpu_utilization_ratio",
+    "p2prl_log_messages",
+    "p2prl_peer_rtt_seconds",
+    "p2prl_rollouts_running",
+}
 
 
 def frozen(kind):

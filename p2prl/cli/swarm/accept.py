@@ -1,5 +1,6 @@
 """`p2prl swarm helpers` and `swarm accept`: see which volunteers offer to compute gradients, and accept them."""
 
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -50,7 +51,9 @@ def helpers(ctx: click.Context, name: str | None, as_json: bool) -> None:
             f"{RISK}\nTo accept some: {home.command} swarm accept NAME...    Or all: {home.command} swarm accept --all"
         )
     else:
-        command = f"p2prl swarm accept {' '.join(offers)} --recipe {recipe.name} --key FILE --out helpers.txt"
+        command = (
+            f"p2prl swarm accept {shlex.join(offers)} --recipe {shlex.quote(recipe.name)} --key FILE --out helpers.txt"
+        )
         echo(f"{RISK}\nThe founder accepts them all with this, on the computer that has the key:\n  {command}")
 
 

@@ -117,7 +117,7 @@ def create(
     _show_signed(founded.rosters, out)
     echo(
         f"Founded {name} (swarm {new_recipe.swarm_id.hex()[:8]}). It starts from the base model.\n"
-        f"  start it:       {home.command} run {name}\n"
+        f"  start it:       {home.command} run {shlex.quote(name)}\n"
         f"  invite others:  {home.command} invite    (once it runs)\n"
         f"  its recipe:     {shlex.quote(str(founded.path))}\n"
         f"  your name:      {unique_name(new_recipe.learner.founder)}    (members see it before they join)\n"

@@ -2,6 +2,7 @@
 
 import os
 import select
+import shlex
 import sys
 import time
 
@@ -61,7 +62,7 @@ def describe_learner_use(recipe: Recipe, home: Home, settings: NodeConfig) -> st
     try:
         plan = plan_node(settings, recipe, find_shape(recipe.model.source, home.models))
     except (ConfigError, HubUnreachable):
-        return f"To see what training takes of this machine: {home.command} plan {recipe.name}"
+        return f"To see what training takes of this machine: {home.command} plan {shlex.quote(recipe.name)}"
     if plan.no_learner:
         return f"This machine is too small to train the model: {plan.no_learner}."
     return (

@@ -57,7 +57,7 @@ def find_public_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
             f"{recipe.name} has no founder, so every member can change the model. "
             "To remove a member: p2prl swarm revoke NAME. "
             "To create a public swarm, which starts from the base model: "
-            f"p2prl swarm create {recipe.name}"
+            f"p2prl swarm create {shlex.quote(recipe.name)}"
         )
     return recipe, text
 

@@ -227,7 +227,7 @@ def _refuse_half_a_name(home: Home, name: str) -> None:
     from p2prl.cli.swarm.swarms import known_cards
 
     if names := sorted({listed.name for listed in known_cards(home) if listed.card.name == name}):
-        commands = " or ".join(f"{home.command} run {full_name}" for full_name in names[:4])
+        commands = " or ".join(f"{home.command} run {shlex.quote(full_name)}" for full_name in names[:4])
         raise ConfigError(f"to join the swarm {name}, name its founder too: {commands}")
 
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import subprocess
 import time
 from pathlib import Path
@@ -94,7 +95,7 @@ def card(
         print_json({"schema": 1, "card": listed.text, "name": listed.name, "addresses": record.addresses})
         return
     echo(listed.text)
-    echo(f"Anyone with this card can run: p2prl swarms add CARD, then: p2prl run {listed.name}", err=True)
+    echo(f"Anyone with this card can run: p2prl swarms add CARD, then: p2prl run {shlex.quote(listed.name)}", err=True)
     if meets_on_ipfs:
         listing = "`p2prl swarms --ipfs` lists it while your node runs" if is_listed else "To list it there, add --list"
         echo(f"It works through the IPFS network, whatever your address. {listing}.", err=True)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shlex
 import signal
 from collections.abc import Sequence
 
@@ -56,7 +57,7 @@ def _introduce(addresses: Sequence[str]) -> None:
             err=True,
         )
     echo(
-        f"One member starts their node again with: --join {address}\n"
+        f"One member starts their node again with: --join {shlex.quote(address)}\n"
         "`p2prl invite` there then prints an invite that leads through this relay.",
         err=True,
     )

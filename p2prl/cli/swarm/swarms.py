@@ -3,6 +3,7 @@
 import asyncio
 import http.client
 import os
+import shlex
 import time
 import urllib.error
 import urllib.request
@@ -63,7 +64,7 @@ def swarms(ctx: click.Context, ipfs: bool | None, as_json: bool) -> None:
     else:
         echo(swarms_text(results, founders_known(home), time.time()))
         if online := [swarm for swarm in results if swarm.is_online]:
-            echo(f"\nTo join: {home.command} run {online[0].listed.name}")
+            echo(f"\nTo join: {home.command} run {shlex.quote(online[0].listed.name)}")
 
 
 @swarms.command()
@@ -75,7 +76,7 @@ def add(ctx: click.Context, source: str) -> None:
     for listed in cards_in(read_source(source), time.time()):
         home.create()
         Cards(home.cards).add(listed)
-        echo(f"Added {listed.name}: {listed.card.task}\n  to join: {home.command} run {listed.name}")
+        echo(f"Added {listed.name}: {listed.card.task}\n  to join: {home.command} run {shlex.quote(listed.name)}")
 
 
 def read_source(source: str) -> str:

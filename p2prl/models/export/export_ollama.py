@@ -14,11 +14,15 @@ from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.export.modelfile import modelfile
 
 SMALLEST_CONTEXT = 4096  # of Ollama's defaults
-# The text generators in Ollama's convert/convert.go, without the ends of their class names.
+_CAUSAL = (
+    "Cohere DeepseekV3 Gemma Gemma2 Gemma3 Gemma4 Glm4MoeLite GptOss Laguna Lfm2 Lfm2Moe Llama Ministral3 Mixtral "
+    "NemotronH Olmo3 Phi3 Qwen2 Qwen3Next"
+)
+_WITH_TOWER = "Gemma3 Gemma3n Gemma4 Lfm2Vl Llama4 Mistral3 Mllama Qwen2_5_VL Qwen3VL Qwen3VLMoe Qwen3_5 Qwen3_5Moe"
+# These are the text generators in Ollama's convert/convert.go. It takes some families only with their image tower.
 IMPORTED = frozenset(
-    "Cohere DeepseekV3 Gemma Gemma2 Gemma3 Gemma3n Gemma4 Glm4MoeLite GptOss Laguna Lfm2 Lfm2Moe Lfm2Vl Llama Llama4 "
-    "Ministral3 Mistral3 Mixtral Mllama NemotronH Olmo3 Phi3 Qwen2 Qwen2_5_VL Qwen3Next Qwen3VL Qwen3VLMoe Qwen3_5 "
-    "Qwen3_5Moe".split()
+    [f"{family}ForCausalLM" for family in _CAUSAL.split()]
+    + [f"{family}ForConditionalGeneration" for family in _WITH_TOWER.split()]
 )
 # A model's own template wins over the Modelfile's if it has one of these words.
 PREFERRED_WORDS = ("tools", "tool_call", "</think>")
@@ -58,7 +62,7 @@ def import_advice(folder: Path) -> list[str]:
     """Return what Ollama needs beyond `ollama create`, to run this folder with its Modelfile."""
     advice = []
     architecture = json.loads((folder / "config.json").read_bytes())["architectures"][0]
-    if architecture.partition("For")[0] not in IMPORTED:
+    if architecture not in IMPORTED:
         advice.append(
             f"Ollama 0.33 can't import {architecture} from a folder. For Ollama, convert the folder with "
             "convert_hf_to_gguf.py of llama.cpp, and name that file after FROM in the Modelfile"

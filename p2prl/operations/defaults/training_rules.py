@@ -110,11 +110,13 @@ def plain_values(draft: Draft) -> None:
 def long_runs(draft: Draft) -> None:
     if not draft.facts.is_fresh:
         return
-    if _is_tiny(draft):
+    if not _is_tiny(draft):
+        draft.choose("learner.checkpoint_every", presets.CHECKPOINT_EVERY, "frequent checkpoints would wear out an SSD")
+    if draft.facts.may_cost_money:
+        draft.choose("learner.surplus", 1, "the reward code has the network, and each spare rollout may be a paid call")
+    elif _is_tiny(draft):
         draft.choose("learner.screening", presets.SCREENING, "spare rollouts can replace groups without a gradient")
-        return
-    draft.choose("learner.checkpoint_every", presets.CHECKPOINT_EVERY, "frequent checkpoints would wear out an SSD")
-    if draft.given.keys().isdisjoint(OWN_SURPLUS_RULES):
+    elif draft.given.keys().isdisjoint(OWN_SURPLUS_RULES):
         draft.choose("learner.surplus", SURPLUS_SCREENING, "spare rollouts can replace groups without a gradient")
 
 

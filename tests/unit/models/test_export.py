@@ -315,7 +315,7 @@ def test_the_modelfile_has_the_recipes_texts_as_text(tmp_path: Path, system: str
     assert "stop string" in said[-1]
 
 
-@pytest.mark.parametrize(("family", "needs_gguf"), [("Qwen2", False), ("Qwen3", True)])
+@pytest.mark.parametrize(("family", "needs_gguf"), [("Qwen2", False), ("Qwen3", True), ("Qwen3_5", True)])
 @pytest.mark.parametrize(("template", "is_preferred"), [("{{ messages }}", False), ("{{ tools }}", True)])
 def test_an_export_says_what_else_ollama_needs(tmp_path: Path, family, needs_gguf, template, is_preferred) -> None:
     (tmp_path / "config.json").write_text(json.dumps({"architectures": [f"{family}ForCausalLM"]}))
