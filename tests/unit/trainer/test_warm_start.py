@@ -114,6 +114,8 @@ def test_ten_steps_are_those_of_trl_with_a_forward_pass_on_rounded_weights(tmp_p
     trl.add_callback(Rounding())
     trl.train()
     policy.reset_optimiser(**warm_start.OPTIMISER)
+    for name, value in zip(policy.shapes, policy.trained, strict=True):
+        policy.optimiser.set_master(name, value.detach().clone())  # TRL's master weights have no random residuals.
     for start in range(0, 30, 3):
         rows = warm_start.collate_episodes(episodes[start : start + 3])
         warm_start.apply_clipped(policy, warm_start.likelihood_gradient(policy, rows, ADDITION)[1], 1e-3)
