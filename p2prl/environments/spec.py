@@ -66,8 +66,9 @@ class Spec(msgspec.Struct, frozen=True):
     @property
     def keeps_special_tokens(self) -> bool:
         """Whether rewards see tags like <answer> and </think> where these are special tokens."""
-        # Data sets always have this parameter, and reasoning-gym has it where it skips thoughts.
-        return self.has_reward_code or any(member.params.get("revision", 1) != 1 for member in self.members)
+        return self.has_reward_code or any(
+            each.name.startswith(("dataset:", "reasoning_gym:")) for each in self.members
+        )
 
 
 def spec_of(section: "EnvironmentSection", folders: Sequence[Path], sets: "Sequence[MixMember]" = ()) -> Spec:

@@ -47,11 +47,11 @@ def upgrade(home: Home, run: Run, reporter: Reporter) -> TOMLDocument:
 
 
 def _skip_thoughts(document: Any) -> None:
-    """Keep reasoning-gym from extracting an answer out of a model's thoughts."""
+    """Keep members with 0.9.0 from grading a model's thoughts in reasoning-gym."""
     environment = document["environment"]
     for member in (environment, *environment.get("mix", ()), *document.get("eval", {}).get("sets", ())):
-        if member.get("name", "").startswith("reasoning_gym:") and "extract" in member.get("params", {}):
-            member["params"]["revision"] = 2
+        if member.get("name", "").startswith("reasoning_gym:"):
+            member["params"] = {**member.get("params", {}), "revision": 2}
 
 
 def upgraded(home: Home, recipe: Recipe, text: str, reporter: Reporter) -> Run:

@@ -222,7 +222,7 @@ class ToolsSection(Section):
     @property
     def rows_are_tasks(self) -> bool:
         """Whether all columns of a row make its task, since `reset` gets them, and not its prompt alone."""
-        return bool(self.agent or self.environment) and self.revision > 1
+        return bool(self.agent or self.environment)
 
 
 class WarmStartSection(Section):

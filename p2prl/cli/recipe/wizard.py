@@ -137,11 +137,11 @@ def _ask_task(ctx: click.Context) -> tuple[str, Task]:
         params = parse_params(assignments)
         task = make_task(home_of(ctx), name, params, Terminal())
         is_plain = task.environment["name"].partition(":")[0] in ("reasoning_gym", "dataset") and not task.is_chat
-        # Unless the user chose an answer format, ask for <answer> tags, and use the graders of revision 2.
+        # Unless the user chose an answer format, ask for <answer> tags.
         if is_plain and not params.keys() & {"template", "extract", "score"}:
             task_params = task.environment.get("params", {})
             template = TAGGED["template"].replace("{question}", task_params.get("template", "{question}"))
-            task.environment["params"] = task_params | TAGGED | {"template": template, "revision": 2}
+            task.environment["params"] = task_params | TAGGED | {"template": template}
         return (FOR_HUB if "score" in params else LARGE), task
 
     echo(

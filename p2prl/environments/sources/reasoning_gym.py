@@ -2,7 +2,7 @@
 
 Beside a data set's own parameters, `score = "last_integer"` compares the completion's last integer with the reference
 instead of using the data set's score, `extract` names the part that counts, and `template` is text around `{question}`.
-With `revision = 2`, only the text after a model's thoughts is graded.
+Only the text after a model's thoughts is graded. The parameter `revision = 2` makes 0.9.0 do so too, and has no effect here.
 
 Each index has its own seed. A tenth of the questions, chosen by their text, is held out: indices from `HELD_OUT_FROM`
 on sample again until they find one of those, lower indices until they find another, at most `_MAX_TRIES` times. So a data
@@ -52,9 +52,10 @@ class ReasoningGym:
     """Implements `protocol.Environment` and `protocol.Answered`."""
 
     num_prompts: int | None = None
+    skips_thoughts = True
 
     def __init__(self, dataset: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> None:
-        """`params` have the data set's own types; `options` are score, extract, template and revision."""
+        """`params` have the data set's own types; `options` are score, extract and template."""
         self.name = f"reasoning_gym:{dataset}"
         self.version = package_version("reasoning-gym")
         names = (dataset, *(part.name for part in params.get("datasets", ()) if dataset == "composite"))
@@ -64,7 +65,6 @@ class ReasoningGym:
         self._score = options["score"]
         self._extract = options["extract"]
         self._template = options["template"]
-        self.skips_thoughts: bool = options["revision"] > 1
         self._reseeded: Any = None  # the one instance, for a data set in _RESEEDED
         self._sampled = lru_cache(maxsize=256)(self._sample)  # a group's completions share one question
 
@@ -102,7 +102,7 @@ class ReasoningGym:
 
     def reward(self, index: int, answer: str) -> tuple[float, str]:
         data, entry = self._sampled(index)
-        final = after_reasoning(answer) if self.skips_thoughts else answer
+        final = after_reasoning(answer)
         if final is None:
             return 0.0, UNFINISHED
         final = final if final == answer else final.strip()

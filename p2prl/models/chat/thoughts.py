@@ -1,6 +1,6 @@
 """Translate the marks around a model's thoughts to <think> and </think>, which graders know. Pure.
 
-Peers recompute rewards, so these rules are part of a recipe's revision 2 and must not change.
+Peers recompute rewards, so these rules must be the same on every node.
 """
 
 import re
