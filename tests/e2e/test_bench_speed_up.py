@@ -9,6 +9,7 @@ from benchmarks.harness.report import add_line, read_lines
 from benchmarks.learning.race import Lap, Race, race
 from benchmarks.learning.speed_up import Arm, speed_up, summary, time_to
 from benchmarks.learning.speed_up_run import Point, Run
+from benchmarks.recipes import plain_recipe
 from p2prl.recipe import find
 
 DICTATED = 'sampling.draws="dictated"'
@@ -73,7 +74,7 @@ def test_workers_runs_use_audits_and_are_saved(recipe, tmp_path):
 def shared(tmp_path):
     path = tmp_path / "shared.toml"
     learner = "groups_per_step = 64\ncommittee = 4\npart_share = 1.0\nsurplus = 4"
-    path.write_text("revision = 2\n" + find("addition")[1].replace("groups_per_step = 32", learner))
+    path.write_text(plain_recipe("addition")[1].replace("groups_per_step = 32", learner))
     return str(path)
 
 

@@ -14,6 +14,7 @@ import pytest
 from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
 from tests.e2e.recipe_files import write_recipe
+from tests.e2e.test_own_task import p2prl
 
 # The whole CLI with this machine's clock moved by argv[1] seconds while the path argv[2] exists; nothing else of the
 # process is touched.
@@ -127,9 +128,12 @@ def test_a_bootstrap_of_another_private_swarm_stops_the_start(make_node, tmp_pat
 
 @pytest.mark.slow
 def test_a_bootstrap_of_another_network_stops_the_start(make_node) -> None:
-    """Only an open swarm tells a stranger which recipe it runs."""
-    host = make_node("host").start("--role", "relay", recipe="addition-lora")
-    guest = make_node("guest").start("--role", "relay", "--join", address(host), recipe="addition")
+    """Only a public swarm tells a stranger which recipe it runs."""
+    host, guest = map(make_node, ("host", "guest"))
+    for node, name in ((host, "theirs"), (guest, "ours")):
+        p2prl(node.home, "swarm", "create", "addition", "--name", name)
+    host.start("--role", "relay", recipe="theirs")
+    guest.start("--role", "relay", "--join", address(host), recipe="ours")
     assert guest.process is not None
     assert guest.process.wait(60) == 6, guest.log
     assert "wrong network: the bootstrap is in another swarm" in guest.log
@@ -137,7 +141,7 @@ def test_a_bootstrap_of_another_network_stops_the_start(make_node) -> None:
     assert not (guest.home / "state" / "node.json").exists()
     # With a second bootstrap that is merely down, the right network may come back: told, and dialled on.
     nobody = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
-    guest.start("--role", "relay", "--join", address(host), "--join", nobody, recipe="addition")
+    guest.start("--role", "relay", "--join", address(host), "--join", nobody, recipe="ours")
     guest.wait(lambda: "wrong_network" in guest.health(), "a warning about the network")
     assert "wrong_network" not in host.health()  # who was dialled by a stranger has nothing to repair
     assert guest.end() == 0

@@ -26,7 +26,7 @@ def test_the_last_version_of_a_lost_branch_is_exported_bit_for_bit(make_node, tm
     friend.kill()  # so that its last version exists only as deltas
     own = export("own")
     founder.start(recipe=file).wait(lambda: founder.step() > 2 * own["step"] + 4, "a longer branch")
-    friend.start(*IDLE, "--join", address(founder), recipe=file)
+    friend.start(*IDLE, "--join", address(founder), "--yes", recipe=file)
     friend.wait(lambda: "branch_dropped" in friend.health(), "a word on the loss")
     notice = friend.health()["branch_dropped"]
     assert founder.end() == friend.end() == 0

@@ -22,7 +22,7 @@ from tests.unit.cli import homes
 from tests.unit.cli.test_weights import p2prl
 
 THIEF = factories.identity(0).peer_id  # it has trained all five versions
-CONTINUE = ("recipe", "continue", "--set", "learner.learning_rate=1e-4", "--json")
+CONTINUE = ("recipe", "continue", "--set", "learner.learning_rate=1e-4", "--json", "--yes")
 
 
 def run(home, *words):

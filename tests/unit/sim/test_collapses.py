@@ -74,8 +74,8 @@ def test_after_three_recoveries_without_a_new_best_the_run_only_warns():
     run(program, 1, collapses=tuple(range(9, 99)))
 
 
-@pytest.mark.parametrize("values", [{"max_step_kl": 0.0}, {"revision": 3}, {"num_learners": 1}])
-def test_a_given_rate_an_older_recipe_and_a_public_swarm_are_left_alone(values):
+@pytest.mark.parametrize("values", [{"max_step_kl": 0.0}, {"num_learners": 1}])
+def test_a_given_rate_and_a_public_swarm_are_left_alone(values):
     async def program(swarm):
         await reach(swarm, 28)
         assert not recoveries(swarm)

@@ -38,8 +38,8 @@ def test_an_epoch_reaches_the_rows_and_no_prompt_is_refused(monkeypatch, num_nod
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("revision", "judge_s", "is_full"), [(2, 3.0, True), (1, 3.0, True), (2, 30.0, False)])
-def test_a_slow_judge_leaves_the_batches_full_or_the_status_says_so(monkeypatch, revision, judge_s, is_full):
+@pytest.mark.parametrize(("judge_s", "is_full"), [(3.0, True), (30.0, False)])
+def test_a_slow_judge_leaves_the_batches_full_or_the_status_says_so(monkeypatch, judge_s, is_full):
     async def program(swarm):
         await last_versions(swarm, 1, after=0)
         environment = swarm.lives[0].environment
@@ -55,5 +55,5 @@ def test_a_slow_judge_leaves_the_batches_full_or_the_status_says_so(monkeypatch,
         assert all(len(each.group_ids) == 8 for each in versions) == is_full
         assert any("longest_wait_s" in each.fix for each in swarm.lives[0].status().health) != is_full
 
-    learning = replace(LEARNING, revision=revision, scorers=(0,))
+    learning = replace(LEARNING, scorers=(0,))
     play(Scenario(1, 1e4, 1, pace=Pace(step_s=1.0), learning=learning, polls_rarely=True), program)

@@ -14,7 +14,7 @@ from p2prl.trust.reward_evidence import RewardEvidence
 from tests.sim.programs import health, scenario
 from tests.sim.scenarios import Pace
 from tests.sim.swarm import play
-from tests.sim.taught import Pupil, ranking, rewards_of, stored
+from tests.sim.taught import Pupil, rewards_of, stored
 
 pytestmark = pytest.mark.slow
 KINDS = ["plain", "shifted", "scaled", "ranking", "mixed scales", "failing judge"]
@@ -85,12 +85,6 @@ def test_rewards_that_pass_or_fail_are_still_explored(kind):
     pupil = Pupil(rewards_of(kind, random.Random(kind)), log_odds={0: -2.5})
     train(pupil, lambda swarm: None, eval_prompts=0)
     assert any(pupil.explored.values()) and pupil.chance(LAST) > 0.95
-
-
-def test_a_recipe_of_the_last_release_keeps_its_training_under_a_ranking_too():
-    pupil = Pupil(ranking)
-    train(pupil, lambda swarm: None, revision=4)
-    assert pupil.chance(LAST) > 0.98 and not any(pupil.explored.values())
 
 
 @pytest.mark.parametrize("kind", ["plain", "ranking"])

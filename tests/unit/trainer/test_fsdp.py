@@ -47,7 +47,6 @@ def learner_of(ranks: Ranks, folder: Path, objective: dict, learner: dict) -> tu
     given = plain_recipe("addition")[0].model_dump(by_alias=True)
     given["objective"] |= objective
     given["learner"] |= learner
-    given["revision"] = 2 if "max_step_kl" in learner else 1
     recipe = Recipe.model_validate(given)
     policy = Policy.load(recipe, folder / "models", ranks=ranks)
     return Trainer(recipe, policy, folder / "checkpoints", pass_tokens=52), policy

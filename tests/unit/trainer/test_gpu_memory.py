@@ -80,7 +80,7 @@ def test_nothing_is_left_on_the_gpu(gpu, tmp_path, case, reply):
 def adapter_trainer(folder, offloads=True, pass_tokens=64):
     recipe = plain_recipe("addition-lora")[0]
     learner = recipe.learner.model_copy(update={"committee": 2, "part_share": 1.0})
-    recipe = recipe.model_copy(update={"revision": 3, "learner": learner})
+    recipe = recipe.model_copy(update={"learner": learner})
     policy = Policy.load(recipe, folder, pretended_gpu.NAME, offloads=offloads)
     return policy, Trainer(recipe, policy, folder / "checkpoints", pass_tokens)
 

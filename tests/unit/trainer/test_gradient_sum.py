@@ -26,7 +26,7 @@ from tests.unit.trainer.test_partials import relative_error
 
 
 def trainer_of(folder, name="addition-lora", objective=presets.HUB_OBJECTIVE, **learner):
-    values = plain_recipe(name)[0].model_dump(by_alias=True) | {"revision": 2, "objective": objective}
+    values = plain_recipe(name)[0].model_dump(by_alias=True) | {"objective": objective}
     values["learner"] |= {"committee": 3, "part_share": 1.0, "max_step_kl": 1e-5, "warmup_steps": 8} | learner
     values["learner"] |= {"groups_per_step": 6}
     recipe = Recipe.model_validate(values)

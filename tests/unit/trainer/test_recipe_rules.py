@@ -50,15 +50,15 @@ def test_the_floor_raises_entropy_however_a_step_is_cut(policy, recipe, tools, b
     assert found[-1] > 1.1 * found[0]
 
 
-@pytest.mark.parametrize(("name", "revision"), [("gepo_explore", 4), ("grpo", 4), ("grpo", 3)])
-def test_from_revision_4_a_solved_batch_does_not_silence_the_loss(policy, tools, tmp_path, name, revision):
-    settings = {"objective.name": name, "objective.entropy_floor": 1.0, "revision": revision}
+@pytest.mark.parametrize("name", ["gepo_explore", "grpo"])
+def test_a_solved_batch_does_not_silence_the_loss(policy, tools, tmp_path, name):
+    settings = {"objective.name": name, "objective.entropy_floor": 1.0}
     recipe, _ = find(write_recipe(tmp_path, settings))
     step = tools.make_step(policy, 1, 2, group_size=2)
     for answer in range(2):
         step = tools.with_reward(step, 0, answer, 1.0)
     metrics = train(policy, recipe, step).metrics
-    assert metrics["grad_norm"] > 0 and (metrics["lr"] > 0) == (revision == 4)
+    assert metrics["grad_norm"] > 0 and metrics["lr"] > 0
 
 
 def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypatch) -> None:

@@ -29,7 +29,7 @@ LIMIT = 1e-4
 def braked(**learner):
     values = plain_recipe("addition")[0].model_dump(by_alias=True)
     values["learner"] |= {"learning_rate": RATE, "max_step_kl": LIMIT, "groups_per_step": 4} | learner
-    return Recipe.model_validate(values | {"revision": 2})
+    return Recipe.model_validate(values)
 
 
 def settled_rate(start, safe_rate, factor=1.0):
