@@ -123,7 +123,9 @@ def began_outdated(home: Home, recipe: Recipe) -> bool:
 
 def same_successor(home: Home, recipe: Recipe) -> Run | None:
     """Return the successor that `recipe` equals apart from [parent], as when a script rewrites the file."""
-    for run in [] if recipe.is_successor else all_runs(home):
+    # A successor that has not started yet is the founder's latest wish.
+    runs = sorted(all_runs(home), key=lambda run: home.of(run.recipe.swarm_id).recipe_file.exists())
+    for run in [] if recipe.is_successor else runs:
         # A successor inherits this key, whatever its file says.
         inherited = recipe.model_copy(update={"invite_only": run.recipe.invite_only})
         if run.recipe.is_successor and run.recipe.name == recipe.name and not changes(run.recipe, inherited):

@@ -399,7 +399,7 @@ def _convert_folder(origin: Path, staged: Path, progress: Callable[[str], None])
     if not (origin / "config.json").is_file():
         raise ConfigError(
             f"the model is its founder's folder {quote(origin.name)}, which no peer has sent. Join by an invite while a "
-            "member is online, or start the node where that folder is"
+            "member is online, or start the node in the directory that has that folder"
         )
     if (origin / hub.ADAPTER_CONFIG).is_file():  # transformers would wrap the layers, under names that nothing reads
         raise ConfigError(

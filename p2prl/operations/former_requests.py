@@ -7,6 +7,7 @@ run of the request's name is asked whether it has the same options, model and co
 import contextlib
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from p2prl.data.rows import find_data
 from p2prl.errors import ConfigError
 from p2prl.operations.defaults.draft import values_of
 from p2prl.operations.document import Settings
+from p2prl.operations.inputs.data_source import whole_copy
 from p2prl.operations.origin import Origin
 from p2prl.operations.recipe_request import RecipeRequest
 from p2prl.operations.request_hash import (
@@ -42,12 +44,14 @@ SAME_TASK = ("attempt", "model.hash", "environment.system", "reward.hash", "rewa
 
 def former_run(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe, given: Settings) -> Run | None:
     """`draft` is the recipe that the request gives today, with the `given` values."""
-    for run in _first_recipes(home, request):
+    runs = _first_recipes(home, request)
+    for run in sorted(runs, key=lambda run: run.recipe.warm_start.hash != draft.warm_start.hash):
         stored = _stored_as(home, request, origin, draft, run.recipe)
         has_origins_task = stored and request.environment is None and request.demonstrations is None
-        if has_origins_task or (
-            (stored or _has_values(run.recipe, draft, given)) and _has_same_inputs(home, run.recipe, draft)
-        ):
+        is_candidate = bool(stored) or _has_values(run.recipe, draft, given)
+        # Releases before 0.9.0 may have drawn another test set from the same rows.
+        by_side = bool(stored or request.test)
+        if has_origins_task or (is_candidate and _has_same_inputs(home, run.recipe, draft, by_side=by_side)):
             if stored and not request.is_draft:  # Today's hash takes its place, and notices every edit of the inputs.
                 with contextlib.suppress(OSError):
                     (home.requests / stored).rename(home.requests / hash_request(home, request, origin, draft))
@@ -66,9 +70,15 @@ def _stored_as(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe
     """Return the hash under which 0.9.0 noted `earlier` for these options, this model and this code; or ""."""
     as_then = draft.model_copy(update={"environment": earlier.environment, "warm_start": earlier.warm_start})
     origin_id = FORMER_STARTERS.get(origin.shipped, origin.run.recipe.swarm_id.hex())
-    name = hash_value([hash_options(request, without=frozenset()), origin_id, *contents_of(as_then, HASHED)])
-    noted = written_before(home, name, request.replaces)
-    return name if noted and noted.recipe.swarm_id == earlier.swarm_id else ""
+    # 0.9.0 guessed the encoding, and took `invite_only = false`. A script that has followed the changelog differs in both.
+    params = {key: value for key, value in request.params.items() if key != "encoding"}
+    settings = {**request.settings, **({"invite_only": False} if earlier.is_open_to_all else {})}
+    for asked in (request, replace(request, params=params), replace(request, params=params, settings=settings)):
+        name = hash_value([hash_options(asked, without=frozenset()), origin_id, *contents_of(as_then, HASHED)])
+        noted = written_before(home, name, request.replaces)
+        if noted and noted.recipe.swarm_id == earlier.swarm_id:
+            return name
+    return ""
 
 
 def _has_values(earlier: Recipe, draft: Recipe, given: Settings) -> bool:
@@ -79,27 +89,28 @@ def _has_values(earlier: Recipe, draft: Recipe, given: Settings) -> bool:
     return earlier.is_outdated and all(theirs.get(key) == ours[key] for key in keys)
 
 
-def _has_same_inputs(home: Home, earlier: Recipe, draft: Recipe) -> bool:
+def _has_same_inputs(home: Home, earlier: Recipe, draft: Recipe, *, by_side: bool) -> bool:
     ours, theirs = (each.environment.members for each in (draft, earlier))
     try:
         return (
             len(ours) == len(theirs)
-            and all(_is_same_task(home, *pair) for pair in zip(theirs, ours, strict=True))
+            and all(_is_same_task(home, *pair, by_side=by_side) for pair in zip(theirs, ours, strict=True))
             and _has_same_demonstrations(home, earlier, draft)
         )
     except (ConfigError, OSError, ValueError):  # The run's files are gone or damaged.
         return False
 
 
-def _is_same_task(home: Home, earlier: recipes.MixMember, draft: recipes.MixMember) -> bool:
+def _is_same_task(home: Home, earlier: recipes.MixMember, draft: recipes.MixMember, *, by_side: bool) -> bool:
     if not (earlier.name.startswith("dataset:") and draft.name.startswith("dataset:")):
         return (earlier.name, earlier.params | {"revision": 0}) == (draft.name, draft.params | {"revision": 0})
     if earlier.params.get("template") != draft.params.get("template"):
         return False
     folders = data_folders((home.datasets,))
     before, now = (find_data(each.name.removeprefix("dataset:"), folders) for each in (earlier, draft))
+    now = whole if (whole := whole_copy(home, draft.name)).is_file() else now
     names_before, names_now = ({name for row in _rows(path) for name in row} for path in (before, now))
-    shared = sorted(names_before & names_now - {canonical.SPLIT})
+    shared = sorted(names_before & names_now - (set() if by_side else {canonical.SPLIT}))
     rows_before, rows_now = ({hash_value([*map(row.get, shared)]) for row in _rows(path)} for path in (before, now))
     return rows_before == rows_now
 

@@ -107,7 +107,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if request.chat_template is not None:
         template = read_chat_template(request.chat_template)
         request = replace(request, settings={"model.chat_template": template, **request.settings})
-    origin = find_origin(home, request.origin, request.model, reporter)
+    origin = find_origin(home, request.origin, request.model, reporter, keeps_task=request.environment is None)
     task = _write_task(home, origin, request, reporter)
     system = {} if request.system is None else {"environment.system": request.system}
     rules = [

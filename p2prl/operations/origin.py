@@ -30,7 +30,9 @@ class Origin(NamedTuple):
     stated: Settings = {}  # These values of a file that was written by hand count as given.
 
 
-def find_origin(home: Home, name: str | None, model: str | None, reporter: Reporter) -> Origin:
+def find_origin(
+    home: Home, name: str | None, model: str | None, reporter: Reporter, *, keeps_task: bool = True
+) -> Origin:
     """`name` and `model` are the values of --from and --model. Raises ConfigError."""
     is_own = name is not None and (os.path.isfile(name) or os.path.isfile(home.recipes / f"{name}.toml"))
     name = name or (FOR_HUB if (model or "").startswith("hf:") else FOR_BUILTIN)
@@ -39,7 +41,7 @@ def find_origin(home: Home, name: str | None, model: str | None, reporter: Repor
         document = fresh_document(name)
         return Origin(Run(*recipes.find(name)), document, recipe_of(document, name), shipped, is_fresh=True)
     run = find_recipe(home, name)
-    document = upgrade(home, run, reporter)
+    document = upgrade(home, run, reporter, keeps_task=keeps_task)
     set_needs(document)
     recipe = recipe_of(document, name)
     vars(recipe)["swarm_id"] = run.recipe.swarm_id  # The home has its files from peers under this id.

@@ -73,3 +73,4 @@ class Successor(msgspec.Struct, frozen=True):
     needs: str = ""  # the oldest release that can follow it
     optimiser_change: str = ""  # the setting whose change makes the optimiser start anew
     members_follow: bool = False  # without being asked, as in a swarm with a founder
+    invites_stay: bool = True  # false where the swarm gets a new owner

@@ -188,6 +188,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         parent=parent.swarm_id.hex(),
         state_hash=versions.version(step).hash.hex(),
         optimiser_change=optimiser_change(origin_versions.recipe, draft),
+        invites_stay=not parent.is_open_to_all and not request.removal,
         members_follow=bool(draft.learner.founder) or (parent.invite_only and members.owner == signer.peer_id),
     )
     if request.is_dry:
@@ -291,8 +292,9 @@ def _tell_of_owner(home: Home, recipe: Recipe, removal: Removal, reporter: Repor
     if removal.keep:
         reporter.note(
             f"These members stay: {', '.join(map(unique_name, removal.keep))}. Each accepts the owner once, with: "
-            f"p2prl recipe follow {recipe.swarm_id.hex()[:8]}\nTo remove one: {home.command} swarm revoke NAME"
+            f"p2prl recipe follow {recipe.swarm_id.hex()[:8]}"
         )
+        reporter.note(f"To remove one: {home.command} swarm revoke NAME")
     reporter.note(f"Anybody else needs the new invite: {home.command} invite")
 
 

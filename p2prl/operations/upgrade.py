@@ -27,7 +27,7 @@ MERGED_ANEW = (
 )
 
 
-def upgrade(home: Home, run: Run, reporter: Reporter) -> TOMLDocument:
+def upgrade(home: Home, run: Run, reporter: Reporter, *, keeps_task: bool = True) -> TOMLDocument:
     """Return an editable copy of a recipe with today's rules and no local path. Its task and hyperparameters stay."""
     recipe, document = editable_copy(run)
     for key in RETIRED_KEYS:
@@ -42,7 +42,7 @@ def upgrade(home: Home, run: Run, reporter: Reporter) -> TOMLDocument:
         if objective := RETIRED_OBJECTIVES.get(recipe.objective.name):
             set_values(document, {"objective.name": objective})
         _skip_thoughts(document)
-        convert_raw_data(home, document, recipe, reporter)
+        convert_raw_data(home, document, recipe, reporter, keeps_task=keeps_task)
     return document
 
 

@@ -39,7 +39,11 @@ def without_retired_keys(data: dict[str, Any]) -> dict[str, Any]:
 def why_outdated(recipe: "Recipe") -> str:
     """Return a clause that follows "since", or "" for a recipe with today's rules."""
     if recipe.revision < REVISION:
-        return f"it has revision {recipe.revision}" if states_revision(recipe) else "it names no revision"
+        return (
+            f"it has revision {recipe.revision}"
+            if states_revision(recipe)
+            else "it was written by hand or by an early release"
+        )
     for member in (*recipe.environment.members, *recipe.eval.sets):
         if member.name.startswith("dataset:") and member.params.get("revision", 1) == 1:
             return "its data has a grader that misjudges answers"

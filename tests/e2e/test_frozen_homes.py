@@ -13,6 +13,7 @@ import pytest
 import p2prl
 from p2prl import recipe as recipes
 from tests.releases.frozen_homes import FOLDER, HOMES, READINGS, SETTINGS, hash_weights, unpack
+from tests.releases.frozen_requests import recipe_file
 from tests.releases.shell import Shell
 
 pytestmark = pytest.mark.slow
@@ -120,7 +121,7 @@ def test_a_request_finds_the_run_that_it_founded(sh, case):
         sh(shlex.join(words[2:]))
     else:
         runpy.run_path(words[0], run_name="__main__")
-    assert recipes.load(Path(f"{name}.toml")).swarm_id.hex() == REQUESTS[case]["swarm"]
+    assert recipes.load(recipe_file(name)).swarm_id.hex() == REQUESTS[case]["swarm"]
 
 
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*.tar.xz")), ids=lambda path: path.name)

@@ -19,6 +19,9 @@ DATA = {
     "mails": [row | {"contact": f"user{number}@example.org"} for number, row in enumerate(ROWS)],
     "one-text": [*ROWS, {"prompt": "Last of none?", "answer": "unknown"}],
     "labelled": [row | {"completion": "7", "label": number % 3 > 0} for number, row in enumerate(ROWS[:12])],
+    "nested": [
+        {"prompt": row["prompt"], "reward_model": {"style": "rule", "ground_truth": row["answer"]}} for row in ROWS
+    ],
     "lists": [row | {"completion": json.dumps([row["answer"], "seven"])} for row in ROWS[:12]],
 }
 SCRIPT = """import json
@@ -45,6 +48,15 @@ SCRIPTS = {
     "labelled": 'model="./model", train=rows("train"), demonstrations=rows("labelled")',
     "lists": 'model="./model", train=rows("train"), demonstrations=rows("lists")',
     "file": 'model="./model", train="train.jsonl", rewards="./r.py", tools="tools.py"',
+    "nested": 'model="./model", train=rows("nested")',
+    "fold.0": 'model="./model", train=rows("train")[10:], test=rows("train")[:10]',
+    "fold.1": 'model="./model", train=rows("train")[:-10], test=rows("train")[-10:]',
+    "open": 'model="./model", train=rows("train"), settings={"invite_only": False}',
+    "windows": 'model="./model", train="windows.csv"',
+}
+UPGRADED = {  # These scripts have followed the changelog since.
+    "open": 'model="./model", train=rows("train")',
+    "windows": 'model="./model", train="windows.csv", params={"encoding": "cp1252"}',
 }
 COMMANDS = {
     "new-plain": "--set learner.last_version=5",
@@ -59,26 +71,39 @@ COMMANDS = {
 }
 
 
+def recipe_file(case: str) -> Path:
+    """Cases that differ only after a dot ask for recipes of one name."""
+    return Path(case).with_suffix(".toml")
+
+
+def write_scripts(scripts: dict[str, str]) -> None:
+    for case, arguments in scripts.items():
+        text = SCRIPT.format(name=recipe_file(case).stem, rewards=REWARDS, arguments=arguments)
+        Path(f"{case}.script.py").write_text(text)
+
+
 def freeze(release: str, python: str) -> None:
     write_inputs()
     Path("rewards.py").rename("r.py")
     for name, rows in DATA.items():
         write_rows(f"{name}.jsonl", rows)
-    for name, arguments in SCRIPTS.items():
-        Path(f"{name}.script.py").write_text(SCRIPT.format(name=name, rewards=REWARDS, arguments=arguments))
+    lines = (f"{row['prompt']},{row['answer']},René\n" for row in ROWS)
+    Path("windows.csv").write_text("prompt,answer,author\n" + "".join(lines), encoding="cp1252")
+    write_scripts(SCRIPTS)
     programs = {name: f"{name}.script.py" for name in SCRIPTS}
     programs |= {name: f"-m p2prl --home home recipe new {name} {each} --no-try" for name, each in COMMANDS.items()}
     node = Running(Path("home"), Path("node.log"))
     frozen = {}
     for name, program in programs.items():
         subprocess.run([python, *shlex.split(program)], stdin=subprocess.DEVNULL, check=True)
-        node.start("--role", "relay", recipe=f"{name}.toml", launcher=(python, "-m", "p2prl"))
+        node.start("--role", "relay", recipe=str(recipe_file(name)), launcher=(python, "-m", "p2prl"))
         try:
             node.wait(lambda: node.status().get("swarm", {}).get("addresses"), "addresses")
             frozen[name] = {"program": program, "swarm": node.status()["swarm"]["id"]}
         finally:
             node.end()
-        Path(f"{name}.toml").unlink()  # The home alone must know the run.
+        recipe_file(name).unlink()  # The home alone must know the run.
+    write_scripts(UPGRADED)
     Path("node.log").unlink()
     (FOLDER / f"requests-{release}.json").write_text(json.dumps(frozen, indent=1) + "\n")
     pack(f"requests-{release}", *map(str, sorted(Path().iterdir())))

@@ -129,7 +129,7 @@ def _consequences(made: Successor) -> str:
     return (
         f"weights:    those of version {made.step}, bit for bit ({made.state_hash[:8]})\n"
         f"optimiser:  {optimiser}\n"
-        f"members:    {members}; invites and cards stay valid"
+        f"members:    {members}{'; invites and cards stay valid' * made.invites_stay}"
     )
 
 

@@ -43,13 +43,20 @@ class _RawRow(NamedTuple):
     answer: Any
 
 
-def convert_raw_data(home: Home, document: TOMLDocument, recipe: Recipe, reporter: Reporter) -> None:
-    """Store the canonical file of each such data set in the home, and name it in `document`. Raises ConfigError."""
+def convert_raw_data(
+    home: Home, document: TOMLDocument, recipe: Recipe, reporter: Reporter, *, keeps_task: bool = True
+) -> None:
+    """Store the canonical file of each such data set in the home, and name it in `document`. Raises ConfigError.
+
+    Without `keeps_task`, the caller replaces the data to train on, so that need not be here.
+    """
     environment = document["environment"]
     assert isinstance(environment, dict)
     tables = [*(environment.get("mix") or [environment]), *document.get("eval", {}).get("sets", ())]
     for table, member in zip(tables, (*recipe.environment.members, *recipe.eval.sets), strict=True):
         if not member.name.startswith("dataset:") or member.params.get("revision", 1) != 1:
+            continue
+        if not keeps_task and member in recipe.environment.members:
             continue
         params = {key: value for key, value in member.params.items() if key != "revision"}
         path = _find(home, recipe, member.name.removeprefix("dataset:"), params.get("hash"))
@@ -69,7 +76,9 @@ def convert_raw_data(home: Home, document: TOMLDocument, recipe: Recipe, reporte
 
 def _find(home: Home, recipe: Recipe, name: str, expected_hash: object) -> Path:
     if not expected_hash:  # A stranger's recipe may name any file, and members would get what is converted.
-        raise ConfigError(f"{quote(name)} has no hash in the recipe. Name it with `p2prl recipe new NAME --data FILE`")
+        raise ConfigError(
+            f"{quote(name)} has no hash in the recipe. Name it with `p2prl recipe new NAME --from RECIPE --data FILE`"
+        )
     for folder in data_folders(home.data_folders(recipe.swarm_id)):
         with contextlib.suppress(ConfigError):
             if data_hash(path := find_data(name, [folder])) == expected_hash:

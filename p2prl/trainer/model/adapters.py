@@ -6,7 +6,6 @@ without the gradient of W ever being made: dB = s g (A a)^T, dA = s (B^T g) a^T,
 
 A base in 4 bits has no room for merged matrices, and merging in each pass takes longer than a GPU's products in bfloat16.
 So in that precision alone it runs unmerged, which leaves out one rounding to bf16 among the many of such a pass.
-Recipes before revision 3 still merge, since their rounding drops small updates from the published weights.
 
 Invariants: the module's parameters keep their names, shapes and number; only the adapted weights change; with B = 0 an
 adapter changes nothing.
@@ -93,7 +92,7 @@ class _Merged(torch.autograd.Function):
         ctx.save_for_backward(value, a, b)
         ctx.layer = layer
         ctx.scale = scale
-        may_skip_merge = isinstance(layer.adapter.base, QuantisedWeight) and layer.adapter.lora.random_residuals
+        may_skip_merge = isinstance(layer.adapter.base, QuantisedWeight)
         ctx.is_merged = not (may_skip_merge and torch.is_autocast_enabled(value.device.type))
         matrix = layer.matrix(is_merged=ctx.is_merged)
         if ctx.is_merged:

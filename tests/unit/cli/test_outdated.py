@@ -114,6 +114,27 @@ def test_a_script_that_misses_its_outdated_run_is_told_and_starts_nothing(home):
     assert set_up(home, "mine.toml", ()).recipe.start.step == 3
 
 
+def test_a_run_that_began_by_accident_does_not_hide_the_successor_that_replaces_it(home):
+    old = trained(home, BY_HAND)
+    p2prl(home, "recipe", "new", "mine", "--set", "learner.groups_per_step=8")
+    assert not set_up(home, "mine.toml", (), is_confirmed=True).recipe.is_successor
+    assert p2prl(home, "recipe", "continue", "mine.toml", "--from", old.swarm_id.hex()[:8]).exit_code == 0
+    Path("mine.toml").unlink()
+    p2prl(home, "recipe", "new", "mine", "--set", "learner.groups_per_step=8")
+    assert set_up(home, "mine.toml", ()).recipe.start.step == 3
+
+
+def test_a_file_whose_data_has_no_hash_is_converted_with_that_data(home):
+    Path("rows.jsonl").write_text("".join(f'{{"question": "{each}+11=", "answer": "1"}}\n' for each in range(10, 60)))
+    Path("mine.toml").write_text(
+        BY_HAND.replace('"addition"\n\n', '"dataset:rows.jsonl"\n\n').replace("digits = 2", "")
+    )
+    new = ("recipe", "new", "converted", "--from", "mine.toml", "--no-try")
+    assert "--from RECIPE --data FILE" in " ".join(p2prl(home, *new).output.split())
+    assert p2prl(home, *new, "--data", "rows.jsonl").exit_code == 0
+    assert recipes.load(Path("converted.toml")).learner.groups_per_step == 6
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["env show", "generate --count 1", "recipe try --prompts 4"])
 def test_an_outdated_recipe_can_be_looked_at_under_todays_rules(home, command):
