@@ -175,8 +175,7 @@ def keep_path_here(source: str, cache: Path) -> str:
 def source_folder(source: str, cache: Path) -> Path:
     """Return where the folder of a `folder:` source may be on this machine."""
     with suppress(OSError):
-        if os.path.isdir(path := os.fsdecode(_path_note(source, cache).read_bytes())):
-            return Path(path)
+        return Path(os.fsdecode(_path_note(source, cache).read_bytes()))
     return Path(parse_source(source)[1])
 
 
@@ -205,6 +204,8 @@ def _origin(source: str) -> str:
 def original_files(source: str, cache: Path) -> dict[str, Path]:
     """Return the files of the checkpoint that a source was converted from, as far as they are on this machine."""
     kind, target = parse_source(source)
+    if is_pinned_folder(source) and source == without_path(source) and not _path_note(source, cache).exists():
+        return {}  # Any folder may have that name, and nothing would check the hash of these files.
     folder = source_folder(source, cache) if kind == "folder" else hub.cached_folder(target) if kind == "hf" else None
     return {path.name: path for path in folder.iterdir() if path.is_file()} if folder and folder.is_dir() else {}
 

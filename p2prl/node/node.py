@@ -22,7 +22,6 @@ from filelock import FileLock, Timeout
 
 from p2prl import __version__
 from p2prl.config import NodeConfig, SwarmSection
-from p2prl.core.allowance import Allowance, bytes_in
 from p2prl.core.context import NodeContext, make_context
 from p2prl.core.gate import Gate
 from p2prl.core.lineage import Lineage
@@ -31,6 +30,7 @@ from p2prl.core.pause import Pause, read_limits
 from p2prl.core.ports import Ports
 from p2prl.core.roster import Rosters
 from p2prl.core.supervisor import end_tasks
+from p2prl.core.traffic_budget import TrafficBudget, bytes_in
 from p2prl.errors import ConfigError, HomeLocked, P2prlError, PeerError, SwarmUnreachable
 from p2prl.founder_code.client import RewardClient
 from p2prl.founder_code.consent import may_score
@@ -439,9 +439,9 @@ async def _prepare_files(home: Home, config: NodeConfig, recipe: Recipe, known: 
 
 
 def _fetch_reward_models(recipe: Recipe, home: Home) -> None:
-    allowance = Allowance(home)
-    with allowance.counting(partial(bytes_in, home.reward_models)):
-        fetch_models(recipe.reward.models, home.reward_models, allowance.require)
+    budget = TrafficBudget(home)
+    with budget.counting(partial(bytes_in, home.reward_models)):
+        fetch_models(recipe.reward.models, home.reward_models, budget.require)
 
 
 async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: Sequence[str]) -> None:

@@ -19,8 +19,8 @@ from typing import NamedTuple
 import psutil
 
 from p2prl.config.limits import Limits, SensorReadings
-from p2prl.core.allowance import Allowance
 from p2prl.core.context import NodeContext
+from p2prl.core.traffic_budget import TrafficBudget
 from p2prl.node.storage import disk
 from p2prl.planning.footprint import DAY_S
 from p2prl.runtime.accelerator import nvidia_smi
@@ -62,8 +62,8 @@ class Sensors:
         self._cpu_at = context.now()
         self._cpu = measure_cpu()
         self._temperatures: deque[tuple[float, float]] = deque()
-        self._allowance = Allowance(context.home, context.unix)
-        self._counted_bytes = 0  # of this run, already in `_allowance`
+        self._budget = TrafficBudget(context.home, context.unix)
+        self._counted_bytes = 0  # of this run, already in `_budget`
         self._saved_at = context.now()
 
     async def run(self) -> None:
@@ -148,19 +148,19 @@ class Sensors:
         # Only the network process sees what it relays, the gossip that it passes on, and the protocols' overhead. It
         # handles our own bytes twice, once on the network and once on its socket to this process.
         total = max(self._counted_bytes, own, self._process_bytes() - own)
-        self._allowance.add(total - self._counted_bytes)
+        self._budget.add(total - self._counted_bytes)
         self._counted_bytes = total
         if self._context.now() - self._saved_at >= SAVE_S:
             self.save()
-        return self._allowance.day_bytes(), self._allowance.month_bytes()
+        return self._budget.day_bytes(), self._budget.month_bytes()
 
     def daily_traffic(self) -> int:
         """Return the bytes of today or of yesterday, whichever are more, without the downloads before the start."""
-        return min(self._counted_bytes, max(self._allowance.day_bytes(), self._allowance.day_bytes(DAY_S)))
+        return min(self._counted_bytes, max(self._budget.day_bytes(), self._budget.day_bytes(DAY_S)))
 
     def save(self) -> None:
         self._saved_at = self._context.now()
-        self._allowance.save()
+        self._budget.save()
 
 
 def is_on_battery() -> bool | None:

@@ -14,8 +14,8 @@ import msgspec
 import pytest
 from blake3 import blake3
 
-from p2prl.core.allowance import Allowance
 from p2prl.core.supervisor import end_tasks
+from p2prl.core.traffic_budget import TrafficBudget
 from p2prl.errors import BadRecord, OverQuota, PeerError, Stale
 from p2prl.learner.audits import DelegatedAudits
 from p2prl.network.limits import LOOP_BURST_S, LOOP_SHARE
@@ -93,7 +93,7 @@ def test_47_a_peer_that_sends_a_data_file_drop_by_drop_keeps_no_newcomer_out(mem
         cheat.serve_stream(peer_files.METHOD, drip)
         peer_files.serve_data(honest, recipe, founder)
         taking = peer_files.download_data(
-            recipe, home, guest, ["cheat", "honest"], lambda error: None, print, Allowance(home)
+            recipe, home, guest, ["cheat", "honest"], lambda error: None, print, TrafficBudget(home)
         )
         await asyncio.wait_for(taking, 120)
         assert not peer_files.missing_data_files(recipe, home)

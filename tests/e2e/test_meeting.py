@@ -152,7 +152,6 @@ def test_two_homes_train_together_and_nobody_contacts_ipfs_without_consent(
     founder.wait_for_paths("direct", "direct")
     assert SECRET_MARK not in declined.invite()
     status = founder.node.status()
-    assert parse_invite(status["swarm"].pop("invite")).secret == invite.secret  # while the file admits too
     assert len(invite.servers) == 3 and invite.secret.hex() not in json.dumps(status)
     assert not friend.node.faults() and "Traceback" not in founder.node.log + friend.node.log
 

@@ -41,6 +41,9 @@ class Even:
 """
 TWO_TURNS = """
 name = "two-turns"
+revision = 5
+invite_only = true
+admission_key = "5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a"
 [model]
 source = "folder:{folder}"
 hash = "{hash}"

@@ -23,8 +23,8 @@ from typing import TypeVar
 
 from blake3 import blake3
 
-from p2prl.core.allowance import Allowance, bytes_in
 from p2prl.core.supervisor import end_tasks
+from p2prl.core.traffic_budget import TrafficBudget, bytes_in
 from p2prl.data import demonstrations
 from p2prl.data.rows import DATA_ENDINGS, data_hash, find_data
 from p2prl.errors import (
@@ -133,7 +133,7 @@ async def download_data(
     peers: Sequence[str],
     blame: Callable[[PeerError], None],
     say: Callable[[str], None],
-    allowance: Allowance,
+    budget: TrafficBudget,
 ) -> None:
     """Download what is missing from the first peer that has it. `blame` reports a peer's failure.
 
@@ -146,7 +146,7 @@ async def download_data(
         while untried:
             peer, min_rate = untried.popleft()
             max_bytes = min(budget_bytes, MAX_FILE_BYTES)
-            left_bytes = allowance.left_bytes()
+            left_bytes = budget.left_bytes()
             try:
                 num_bytes = await _download_file(
                     transport, peer, expected_hash, folder / name, min_rate, int(min(max_bytes, left_bytes))
@@ -161,7 +161,7 @@ async def download_data(
             except PeerError as error:
                 if isinstance(error, TooLarge) and left_bytes < max_bytes:  # A recipe has no sizes of its files.
                     # Waiting for little more room would waste each day's traffic on the same attempt.
-                    refusal = TrafficUsedUp if 2 * left_bytes < allowance.max_bytes() else ConfigError
+                    refusal = TrafficUsedUp if 2 * left_bytes < budget.max_bytes() else ConfigError
                     raise refusal(
                         f"the data file {quote(name)} is larger than the {left_bytes / 1e6:,.1f} MB that your limits on "
                         f"traffic leave. To get it now, raise them: {home.command} limits"
@@ -240,10 +240,10 @@ async def outlast_outages(recipe: Recipe, home: Home, download: Callable[[], Awa
         try:
             return await download()
         except TrafficUsedUp as error:
-            allowance = Allowance(home)
-            terms = allowance.terms()
+            budget = TrafficBudget(home)
+            terms = budget.terms()
             say(f"the node waits for another day, or for other limits: {error}")
-            while allowance.terms() == terms:  # noqa: ASYNC110  Another process changes the limits.
+            while budget.terms() == terms:  # noqa: ASYNC110  Another process changes the limits.
                 await asyncio.sleep(RETRY_S)
         except (HubUnreachable, SwarmUnreachable) as error:
             if not is_newcomer or not _has_partial_model(recipe, home):
@@ -279,26 +279,26 @@ async def download_from_peers(
 
     deadline = time.monotonic() + (SWITCH_S if recipe.is_successor else 0.0)
     has_model = False
-    allowance = Allowance(home)
+    budget = TrafficBudget(home)
     from_hub = _model_parts(recipe, home) / "hub"
     await transport.start()
     async with contextlib.AsyncExitStack() as stack:
-        stack.enter_context(allowance.counting(lambda: transport.traffic().total))
-        stack.enter_context(allowance.counting(partial(bytes_in, from_hub)))
+        stack.enter_context(budget.counting(lambda: transport.traffic().total))
+        stack.enter_context(budget.counting(partial(bytes_in, from_hub)))
         stack.push_async_callback(transport.stop)
         while True:
             reports = await join_or_meet(transport, addresses)
             dialled = [report.peer for report in reports if report.peer]
             peers = list(dict.fromkeys([*dialled, *sorted(await transport.peers())]))
-            await download_data(recipe, home, transport, peers, blame, say, allowance)
+            await download_data(recipe, home, transport, peers, blame, say, budget)
             if with_model and lacks_initial_weights(recipe, home):
-                await _download_initial_weights(recipe, home, transport, peers, blame, say, allowance)
+                await _download_initial_weights(recipe, home, transport, peers, blame, say, budget)
             is_waiting = missing_data_files(recipe, home) or (with_model and lacks_initial_weights(recipe, home))
             if not is_waiting or time.monotonic() >= deadline:
                 break
             await asyncio.sleep(RETRY_S)
         if with_model and lacks_model(recipe, home):
-            has_model = await _download_model(recipe, home, transport, peers, blame, say, allowance, may_use_hub)
+            has_model = await _download_model(recipe, home, transport, peers, blame, say, budget, may_use_hub)
     return has_model
 
 
@@ -309,7 +309,7 @@ async def _download_model(
     peers: Sequence[str],
     blame: Blame,
     say: Say,
-    allowance: Allowance,
+    budget: TrafficBudget,
     may_use_hub: bool,
 ) -> bool:
     parts = _model_parts(recipe, home)
@@ -318,7 +318,7 @@ async def _download_model(
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes
         require_disk_space([(home.models, size), space_for_versions(home.weights, size)])
-        allowance.require("the model", _missing_bytes(files, parts))
+        budget.require("the model", _missing_bytes(files, parts))
         say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
         downloads = DownloadContext(blame=blame, progress=_progress(say))
         from_peers = partial(fetch_files, transport, files, peers, parts, downloads)
@@ -341,7 +341,7 @@ async def _download_model(
         if parts.exists() and is_pinned_folder(source) and not source_folder(source, home.models).is_dir():
             raise SwarmUnreachable(f"{why}, and only they have it") from None
         say(f"{why}; trying its source")
-        if not from_hub.exists() or allowance.left_bytes() < math.inf:  # The other way checks the size first.
+        if not from_hub.exists() or budget.left_bytes() < math.inf:  # The other way checks the size first.
             return False
         paths = await fetch_from_hub(recipe, from_hub)
     await asyncio.to_thread(_install_model, recipe, home, paths, parts)
@@ -366,14 +366,14 @@ async def _download_initial_weights(
     peers: Sequence[str],
     blame: Blame,
     say: Say,
-    allowance: Allowance,
+    budget: TrafficBudget,
 ) -> None:
     target = home.of(recipe.swarm_id).start
     parts = _start_parts(recipe, home)
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.parent.files), lambda error: None)
         require_disk_space([(home.weights, files.num_bytes)])
-        allowance.require(f"version {recipe.start.step}", _missing_bytes(files, parts))
+        budget.require(f"version {recipe.start.step}", _missing_bytes(files, parts))
         say(f"downloading version {recipe.start.step}, where this recipe starts: {files.num_bytes / 1e6:,.0f} MB")
         paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
     except PeerError as error:

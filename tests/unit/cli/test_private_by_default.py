@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2prl import recipe as recipes
-from p2prl.models.load import source_folder
+from p2prl.models.load import original_files, source_folder
 from p2prl.runtime.paths import Home
 from tests import families
 from tests.unit.cli.test_weights import p2prl
@@ -40,5 +40,10 @@ def test_the_path_of_a_model_reaches_no_member_and_does_not_decide_the_id(home, 
     recipe = recipes.parse(text, "the recipe")
     assert source_folder(recipe.model.source, home.models) == folder
 
+    assert "config.json" in original_files(recipe.model.source, home.models)
+
     moved = shutil.move(folder, tmp_path)
+    assert not original_files(
+        recipe.model.source, tmp_path / "a member's cache"
+    )  # It can't tell whose `model` that is.
     assert recipes.parse(written(home, "--model", f"folder:{moved}"), "the recipe").swarm_id == recipe.swarm_id

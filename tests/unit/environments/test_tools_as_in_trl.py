@@ -143,7 +143,7 @@ async def test_tokens_messages_and_rewards_equal_trls(tmp_path, monkeypatch, fam
     )
     source = random.Random(family)
     rows = [{"start": number % 3, "gold": {"z": number, "a": [1]}} for number in range(NUM_GROUPS)]
-    recipe = {"environment": {"max_turns": MAX_TURNS, "max_given_tokens": MAX_TOKENS}}
+    recipe = {"environment": {"max_turns": MAX_TURNS, "max_given_tokens": MAX_TOKENS}, "sampling": {"group_size": SIZE}}
     options = dict.fromkeys(("reward", "tools", "environment_factory"), "counter.py")
     async with tool_client(tmp_path, {"concurrency": 1}, rows, recipe, **options) as client:
         for index, row in enumerate(rows):

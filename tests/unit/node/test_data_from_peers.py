@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from p2prl.config.limits import Limits
-from p2prl.core.allowance import Allowance
 from p2prl.core.pause import save_limits
+from p2prl.core.traffic_budget import TrafficBudget
 from p2prl.data.rows import data_hash
 from p2prl.errors import ConfigError
 from p2prl.network.metered_transport import MeteredTransport
@@ -106,7 +106,7 @@ async def test_data_counts_against_the_limit_on_traffic(swarm: Swarm, tmp_path: 
     save_limits(home.limits_file, Limits(daily_traffic="0.2MB"))
     with pytest.raises(ConfigError, match=r"capitals\.jsonl.*traffic"):
         await join(swarm, recipe, home)
-    assert missing_data_files(recipe, home) and Allowance(home).day_bytes() <= 201_000
+    assert missing_data_files(recipe, home) and TrafficBudget(home).day_bytes() <= 201_000
     save_limits(home.limits_file, Limits(daily_traffic="2MB"))
     await join(swarm, recipe, home)
-    assert not missing_data_files(recipe, home) and Allowance(home).day_bytes() > len(TEXT) * 20_000
+    assert not missing_data_files(recipe, home) and TrafficBudget(home).day_bytes() > len(TEXT) * 20_000

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from p2prl.config.limits import Limits
-from p2prl.core.allowance import Allowance
 from p2prl.core.pause import save_limits
+from p2prl.core.traffic_budget import TrafficBudget
 from p2prl.errors import ConfigError
 from p2prl.node.startup import peer_files
 from p2prl.node.startup.base_model import prepare_model
@@ -41,10 +41,10 @@ async def test_a_model_beyond_the_limit_is_refused_until_the_remedy_is_followed(
     home = limited_home(tmp_path, "0.01MB")
     with pytest.raises(ConfigError, match=r"limit of 0\.01MB.*limits --daily-traffic 1MB"):
         await take(swarm, swarm.learner, recipe, home)
-    assert Allowance(home).day_bytes() < 2000 < size
+    assert TrafficBudget(home).day_bytes() < 2000 < size
     limited_home(tmp_path, "1MB")
     assert (await take(swarm, swarm.learner, recipe, home))[0]
-    assert size < Allowance(home).day_bytes() < 1.5 * size
+    assert size < TrafficBudget(home).day_bytes() < 1.5 * size
 
 
 async def test_a_model_waits_while_the_day_has_no_room(
@@ -53,7 +53,7 @@ async def test_a_model_waits_while_the_day_has_no_room(
     monkeypatch.setattr(peer_files, "RETRY_S", 0.0)
     recipe, _ = await served(swarm, tmp_path / "model")
     home = limited_home(tmp_path, "1MB")
-    earlier = Allowance(home)
+    earlier = TrafficBudget(home)
     earlier.add(990_000)
     earlier.save()
     lacked = []
@@ -83,4 +83,4 @@ async def test_a_download_from_the_hub_is_limited_and_counted(
     assert not hub.downloads("model.safetensors") and not hub.downloads("tokenizer.json")
     limited_home(tmp_path, "1GB")
     prepared = await prepare_model(*arguments)
-    assert Allowance(home).day_bytes() >= prepared.weights.stat().st_size
+    assert TrafficBudget(home).day_bytes() >= prepared.weights.stat().st_size

@@ -11,6 +11,7 @@ from safetensors.torch import load_file, save_file
 
 from p2prl.errors import BadRecord, ConfigError
 from p2prl.models.load import load_module
+from p2prl.models.lora import merge
 from p2prl.models.lora_rule import Lora
 from p2prl.models.tensors import read_state, write_state, write_tensors
 from p2prl.recipe.sections import LoraSection
@@ -69,7 +70,9 @@ def is_merged(policy: Policy) -> bool:
     weights = dict(policy.module.named_parameters())
     rounded = {name: master.bfloat16().double() for name, master in policy.masters.items()}
     return all(
-        torch.equal(weights[name].float(), (each.base.double() + 2.0 * (b @ a)).float().bfloat16().float())
+        # Stochastic rounding gives one of the two bf16 numbers around the exact sum.
+        torch.allclose(weights[name].double(), each.base.double() + 2.0 * (b @ a), rtol=2**-7, atol=1e-30)
+        and torch.equal(weights[name].bfloat16(), merge(each.base, (a, b), each.lora, each.target.transposed))
         and torch.equal(each.a.double(), a)
         and torch.equal(each.b.double(), b)
         for name, each in policy.adapters.items()

@@ -26,7 +26,7 @@ POLL_S = 1.0
 MARGIN = 1.1  # A suggested limit leaves this much room for what a download needs beside its files.
 
 
-class Allowance:
+class TrafficBudget:
     def __init__(self, home: Home, unix: Callable[[], float] = time.time) -> None:
         self._home = home
         self._unix = unix
