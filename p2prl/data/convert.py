@@ -40,7 +40,7 @@ from p2prl.data.prompt_template import (
     render,
 )
 from p2prl.data.readers import Row, read_rows
-from p2prl.data.references import References
+from p2prl.data.references import ODD_SHARE, References
 from p2prl.data.split import HELD_OUT_SHARE, MIN_TEST_TASKS, held_out, more_to_hold_out, rank
 from p2prl.data.tables import Reading, folded
 from p2prl.errors import ConfigError
@@ -49,7 +49,6 @@ PROGRESS_ROWS = 50_000
 MAX_COLUMNS = 200  # that are reported as unused, or added to rows that lack them
 MANY_TEST_ROWS = 20
 _NO_PROMPT = [{"role": "user", "content": ""}]  # where `reset` writes all of it, as in TRL
-ODD_SHARE = 10  # References of a kind don't choose the grader if another kind is so many times as common.
 PROSE_WORDS = 16  # no completion repeats a longer reference word for word
 # Only the conversion needs these, so no recipe has them.
 READER_PARAMS = ("answer", "encoding", "sheet", "numbering", "images")
@@ -558,7 +557,7 @@ class _Conversion:
             )
         if self._result.fallback:
             count = self._kinds["math"] + self._kinds["text"] + self._kinds["json"]
-            yield f"{count:,} answers are not numbers, so the grader {self._result.fallback} judges those"
+            yield f"the grader {self._result.fallback} judges the answers that are not numbers: {count:,}"
 
     def _unused_note(self) -> str:
         unused = self._result.unused_columns

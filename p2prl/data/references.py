@@ -4,6 +4,7 @@ A cell that has several readings, such as 1,125 or the option 2, is read as the 
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from string import ascii_uppercase
 from typing import Any
@@ -20,6 +21,7 @@ from p2prl.errors import ConfigError
 # How a number can name an option.
 NUMBERINGS = {"text": "an option's text", "from_0": "a place counted from 0", "from_1": "a place counted from 1"}
 _PARTS = ("ground_truth", "aliases", "text", "value")  # of an answer that is an object
+ODD_SHARE = 10  # References of a kind don't decide for all if another kind is so many times as common.
 _FINAL_LINE = re.compile(r"(?:^|\s)####[ \t]*([^\n]+?)\s*\Z")
 _BOX = "\\boxed{"
 _QUANTITY = re.compile(r"[-+\u2212$€£ ]*([0-9](?:[0-9., \u00a0\u202f]*[0-9])?)(?:\s?[^0-9\\,]{1,8})?")
@@ -120,6 +122,7 @@ class References:
     def _survey_numbers(self) -> bool:
         """Return whether the column has decimal commas."""
         first: dict[tuple[bool, bool], str] = {}  # by whether a number can have a decimal point, and a decimal comma
+        counts = Counter[tuple[bool, bool]]()
         has_other_answers = False
         for row in self._rows():
             for text in (self._last_step(answer, row) for answer in self.worked(row)):
@@ -128,6 +131,7 @@ class References:
                 elif re.search("[.,]", number := quantity[1]):
                     readings = bool(_WITH_POINT.fullmatch(number)), bool(_WITH_COMMA.fullmatch(number))
                     first.setdefault(readings, f"{text} in {row.where}")
+                    counts[readings] += 1
         point, comma, either = (first.get(readings) for readings in ((True, False), (False, True), (True, True)))
         column = f"column {self._layout.answer!r}"
         if has_other_answers or (False, False) in first:  # then 1,2 may well be a list
@@ -137,6 +141,11 @@ class References:
             raise ConfigError(
                 f"{column} has {point} and {comma}, so {either} has two readings. Write all numbers alike, or set "
                 "--param decimal_comma=true or false"
+            )
+        if comma and counts[False, True] * ODD_SHARE <= counts[True, True]:
+            raise ConfigError(
+                f"{column} has {comma}, which would give {counts[True, True]:,} numbers like {either} another value. "
+                "Correct it, or set --param decimal_comma=true or false"
             )
         if comma:
             text = f"{column} has {comma}, so its commas are read as decimal commas"

@@ -205,23 +205,46 @@ def words_of(source: bytes) -> set[str]:
     return _strings(tree) | {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)}
 
 
+_GET_COLUMNS = {
+    "completions",
+    "prompts",
+    "completion_ids",
+    "environments",
+    "model",
+}  # A function with one gets the row.
+
+
 def column_words(files: Mapping[str, bytes], *, has_reset: bool = False) -> set[str]:
     """Return the columns that a bundle's code may name: as parameters, as strings, or in the braces of a format."""
     words = {"environment"} if has_reset else set[str]()  # That column chooses among factories.
     for source in (content for name, content in files.items() if name.endswith(".py")):
-        strings = strings_of(source)
-        words |= {node.arg for node in ast.walk(_tree_or_empty(source)) if isinstance(node, ast.arg)}
+        tree = _without_main(source)
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+                names = {each.arg for each in (*node.args.args, *node.args.kwonlyargs)}
+                # A helper's parameter that is called `name` or `text` asks for no column.
+                if node.args.kwarg or names & _GET_COLUMNS or getattr(node, "name", "") == "reset":
+                    words |= names
+            elif isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.In | ast.NotIn):
+                node.left = (
+                    ast.Constant(None) if isinstance(node.left, ast.Constant) else node.left
+                )  # It is only sought.
+        strings = _strings(tree)
         words |= strings | {name for text in strings for name in re.findall(r"\{(\w+)[}.\[:!]", text)}
     return words
 
 
 def strings_of(source: bytes) -> set[str]:
-    """Return the strings of the file, except those under `if __name__ == "__main__"`, which never runs on a node."""
+    return _strings(_without_main(source))
+
+
+def _without_main(source: bytes) -> ast.Module:
+    """Return the file's tree without what is under `if __name__ == "__main__"`, which never runs on a node."""
     tree = _tree_or_empty(source)
     for node in tree.body:
         if isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'":
             node.body = []
-    return _strings(tree)
+    return tree
 
 
 def _tree_or_empty(source: bytes) -> ast.Module:

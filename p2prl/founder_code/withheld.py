@@ -7,7 +7,7 @@ from p2prl.errors import ConfigError
 
 _BINARY = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor")
 _OPERATIONS = (
-    *("str", "repr", "format", "bool", "int", "float", "index", "hash", "len", "iter", "contains", "getitem", "call"),
+    *("str", "format", "bool", "int", "float", "index", "hash", "len", "iter", "contains", "getitem", "call"),
     *("eq", "ne", "lt", "le", "gt", "ge", "abs", "neg", "round", "fspath", *_BINARY, *(f"r{name}" for name in _BINARY)),
 )
 
@@ -30,7 +30,7 @@ def is_withheld(value: object) -> bool:
 
 
 def stand_in(column: str, on_read: Callable[[str], object]) -> Withheld:
-    """Every use raises ConfigError. `on_read` hears of it too, since the code may catch that."""
+    """Every use but `repr` raises ConfigError. `on_read` hears of it too, since the code may catch that."""
 
     def refuse(*args: object) -> NoReturn:
         on_read(column)
@@ -40,4 +40,5 @@ def stand_in(column: str, on_read: Callable[[str], object]) -> Withheld:
         return (lambda memo: self) if name == "__deepcopy__" else refuse()
 
     methods = {f"__{name}__": refuse for name in _OPERATIONS} | {"__getattribute__": attribute}
+    methods["__repr__"] = lambda self: f"<{label(column)}>"  # To print a whole row is no reason to send all of it.
     return type(label(column), (Withheld,), methods)()  # A TypeError of a built-in function shows the type's name.

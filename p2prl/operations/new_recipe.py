@@ -70,7 +70,7 @@ from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.inputs.shared_data import share_columns, tell_what_members_get
 from p2prl.operations.inputs.task import Task, make_task, names_data
 from p2prl.operations.inputs.tool_files import read_code
-from p2prl.operations.inputs.trained_rows import keep_trained_out, stages_of_export
+from p2prl.operations.inputs.trained_rows import keep_trained_out, stages_of_base, stages_of_export
 from p2prl.operations.origin import Origin, find_origin
 from p2prl.operations.recipe_request import RecipeRequest, check_request
 from p2prl.operations.reporter import Reporter
@@ -326,6 +326,8 @@ def _write_task(home: Home, origin: Origin, request: RecipeRequest, reporter: Re
     if request.model and request.model.startswith("folder:"):
         exported = Path(request.model.removeprefix("folder:").removesuffix(ROUNDED)).expanduser()
         keep_trained_out(home, document, copied, stages_of_export(home, exported), reporter)
+    elif not request.model:
+        keep_trained_out(home, document, copied, stages_of_base(home, copied), reporter)
     set_demonstrations(home, document, request.demonstrations, request.params, reporter)
     share_columns(home, document, copied, lambda recipe: _may_call_reward(home, recipe, request, Reporter()))
     return task

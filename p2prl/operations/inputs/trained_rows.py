@@ -16,6 +16,7 @@ from p2prl.data.demonstrations import task_of
 from p2prl.data.files import TEST, TRAIN
 from p2prl.environments.sources.canonical_rows import row_messages
 from p2prl.errors import ConfigError
+from p2prl.models.load import is_pinned_folder, original_files
 from p2prl.operations.document import recipe_of, set_values
 from p2prl.operations.inputs.data import keep_file, staged_file, stem_of
 from p2prl.operations.inputs.data_source import recall, remember
@@ -27,18 +28,34 @@ from p2prl.runtime.text import counted
 
 
 def stages_of(home: Home, recipe: Recipe) -> list[Recipe]:
-    """Return a recipe and those that it continues."""
-    return [recipe, *(link.parent for link in Lineage(recipe, home).path_to(recipe.swarm_id))]
+    """Return a recipe and those that it continues, with the runs of this home that have trained its base model."""
+    earlier = [link.parent for link in Lineage(recipe, home).path_to(recipe.swarm_id)]
+    return [recipe, *earlier, *stages_of_base(home, recipe)]
 
 
-def stages_of_export(home: Home, folder: Path) -> list[Recipe]:
+def stages_of_base(home: Home, recipe: Recipe) -> list[Recipe]:
+    record = (
+        original_files(recipe.model.source, home.models).get("p2prl.json")
+        if is_pinned_folder(recipe.model.source)
+        else None
+    )
+    return stages_of_export(home, record.parent, after=recipe) if record else []
+
+
+def stages_of_export(home: Home, folder: Path, after: Recipe | None = None) -> list[Recipe]:
     """Return the recipes that trained a model, if it was exported from a run of this home."""
     try:
         training = json.loads((folder / "p2prl.json").read_bytes())["training"]
         swarm = training["swarm"] if training["step"] else ""
     except (OSError, ValueError, LookupError, TypeError, RecursionError):
         return []
-    return next((stages_of(home, each) for each, _ in stored_recipes(home) if each.swarm_id.hex() == swarm), [])
+    # The folder of a base model may since have been replaced by an export of a later run.
+    earlier = (each for each, _ in stored_recipes(home) if after is None or each.model.hash != after.model.hash)
+    trained = next((each for each in earlier if each.swarm_id.hex() == swarm), None)
+    if trained is None:
+        return []
+    parents = [link.parent for link in Lineage(trained, home).path_to(trained.swarm_id)]
+    return [trained, *parents] if after else stages_of(home, trained)
 
 
 def keep_trained_out(

@@ -99,6 +99,17 @@ def test_no_marker_is_in_anything_that_members_fetch(founder):
         (("--reward", "r.py"), "def f(completions, **kw):\n    return [len(x) for x in kw['lev' + 'el']]"),
         (("--reward", "r.py", "--param", "columns=[level]"), "def f(completions):\n    return [0] * len(completions)"),
         (
+            ("--reward", "r.py"),
+            """
+            def _clean(email):
+                return email.strip()
+
+            def f(completions, level, **columns):
+                print(columns)
+                return [float("email" not in _clean(each)) for each in completions]
+            """,
+        ),
+        (
             ("--environment-factory", "r.py", "--model", "folder:model"),
             """
             class Game:
@@ -111,7 +122,7 @@ def test_no_marker_is_in_anything_that_members_fetch(founder):
             """,
         ),
     ],
-    ids=["named", "read in a trial", "listed", "read by reset"],
+    ids=["named", "read in a trial", "listed", "only mentioned", "read by reset"],
 )
 def test_code_gets_the_columns_that_it_needs_and_no_others(founder, words, code):
     if "--model" in words:

@@ -297,3 +297,11 @@ def test_only_the_stored_cells_of_a_sheet_are_visited(load):
 def test_a_huge_first_row_is_refused(load, name, start, item, count, end, limit):
     with pytest.raises(ConfigError, match=limit):
         load((start + item * count + end).encode(), name)
+
+
+@pytest.mark.parametrize("usual", ["1,250", "1.250"])
+def test_one_decimal_comma_does_not_change_the_other_numbers(load, usual):
+    content = answers([usual] * 20 + ["2,3"])
+    with pytest.raises(ConfigError, match=r"2,3.*decimal_comma"):
+        load(content)
+    assert load(content, decimal_comma=False).answer(0) == usual

@@ -9,7 +9,7 @@ import transformers
 
 from p2prl.api.loaded_model import store_model
 from p2prl.errors import ConfigError
-from p2prl.models.adapter_start import merge_adapter
+from p2prl.models.adapter_start import merge_adapter, merge_layers
 from p2prl.models.load import load_module, load_tokenizer
 from p2prl.operations.inputs.adapter import find_adapter
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
@@ -128,7 +128,11 @@ def assert_logits(folder, wanted):
     ],
     ids=str,
 )
-def test_a_loaded_model_is_stored_as_it_is_and_left_unchanged(tmp_path, options):
+def test_a_loaded_model_is_stored_as_it_is_and_left_unchanged(tmp_path, monkeypatch, options):
+    # Without the random rounding to bf16, the logits can be compared closely.
+    monkeypatch.setattr(
+        "p2prl.api.loaded_model.merge_layers", lambda model, **_: merge_layers(model, is_dithered=False)
+    )
     model = adapted_model(tmp_path, **options)
     model.get_decoder().norm.weight.data *= 2
     model.generation_config.temperature = 0.5
@@ -179,7 +183,7 @@ def test_a_model_and_an_adapter_in_one_folder_are_refused(tmp_path):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_a_small_update_survives_the_merge_unless_an_older_run_has_that_model(tmp_path, dtype):
+def test_a_small_update_survives_the_merge(tmp_path, dtype):
     load = transformers.AutoModelForCausalLM.from_pretrained
     model = load(make(tmp_path / "base"), dtype=torch.bfloat16).to(dtype)
     adapted = peft.get_peft_model(model, peft.LoraConfig(target_modules=["up_proj"], init_lora_weights=False))
@@ -192,8 +196,4 @@ def test_a_small_update_survives_the_merge_unless_an_older_run_has_that_model(tm
         change = load(folder, dtype=torch.bfloat16).model.layers[0].mlp.up_proj.weight.detach().float() - 0.75
         return float((change * update).sum() / update.square().sum())
 
-    old = store_model(adapted, None, tmp_path)
-    new = store_model(adapted, None, tmp_path, is_dithered=True)
-    assert kept(old) < 0.3 and kept(new) == pytest.approx(1, abs=0.25)
-    assert store_model(adapted, None, tmp_path, is_dithered=True, older=["folder:other"]) == new
-    assert store_model(adapted, None, tmp_path, is_dithered=True, older=[f"folder:{old}"]) == old
+    assert kept(store_model(adapted, None, tmp_path)) == pytest.approx(1, abs=0.25)
