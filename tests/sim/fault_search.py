@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2prl.evaluation.loops.curve_exchange import CurveExchange
-from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
+from p2prl.groups.outcomes import REMOVED, SCREENED_OUT, UNDONE
 from p2prl.leadership import heirs
 from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
 from p2prl.node import removal_pin
@@ -720,7 +720,7 @@ class _Search:
             if times > 1:
                 self._broke("no group is trained on twice", f"{group.hex()[:8]} is in {times} versions")
         for each in recorder.given_up:
-            if each.reason not in {*INNOCENT, SCREENED_OUT, UNDONE}:
+            if each.reason not in {*INNOCENT, REMOVED, SCREENED_OUT, UNDONE}:
                 self._broke(
                     "no honest peer is blamed", f"{each.at:.0f} s: node {each.node} gave up a group as {each.reason}"
                 )

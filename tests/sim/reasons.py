@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
+from p2prl.groups.outcomes import REMOVED, SCREENED_OUT, UNDONE
 from p2prl.records import Hash, Version
 from p2prl.step_records import RESTORED_STEP
 from p2prl.versions.chain.manifest import short_id
@@ -37,6 +37,10 @@ def _is_true(end: GivenUp, recorder: Recorder, scenario: Scenario) -> bool:
     if end.reason == "unknown_host":
         removals = (each for each in scenario.events if isinstance(each, Remove) and each.at <= end.at)
         return any(each.node in scenario.learning.scorers for each in removals)
+    if end.reason == REMOVED:
+        return any(
+            isinstance(each, Remove) and each.at <= end.at and each.node == made.node for each in scenario.events
+        )
     if end.reason == UNDONE:
         manifests = (each.manifest for each in recorder.published.values())
         return any(RESTORED_STEP in each.metrics and made.step < each.version.step for each in manifests)

@@ -37,7 +37,7 @@ from p2prl.network.transport import Transport
 from p2prl.node.storage.stored_versions import versions_of
 from p2prl.operations.members.admission import join_or_found
 from p2prl.operations.new_home import create_home
-from p2prl.operations.runs.restart import check_no_restart, repeat_notice, restart_warning
+from p2prl.operations.runs.restart import check_no_restart, newest_step, repeat_notice, restart_warning
 from p2prl.operations.upgrade import check_may_begin
 from p2prl.peers import recipe_exchange
 from p2prl.peers.cards import Cards, choose
@@ -126,7 +126,7 @@ def set_up(
     named = recipe if name else None
     if name and not target:
         recipe, text = same_successor(home, recipe) or (recipe, text)
-        if not versions_of(home, recipe, "").chain:
+        if not newest_step(home, recipe):
             check_may_begin(home, name, recipe)
         if not is_confirmed and not (may_ask and is_interactive()):
             check_no_restart(home, name, recipe)

@@ -23,7 +23,7 @@ def restart_warning(home: Home, name: str, recipe: Recipe) -> str:
     before = None if is_signed else _run_before(home, recipe)
     if before is None:
         return ""
-    step = _newest_step(home, before.recipe)
+    step = newest_step(home, before.recipe)
     advice = f"To go on from version {step} with this recipe instead: {command} --from {before.id}"
     if incompatibility(before.recipe, recipe):
         advice = (
@@ -48,13 +48,13 @@ def check_no_restart(home: Home, name: str, recipe: Recipe) -> None:
 
 def _run_before(home: Home, recipe: Recipe) -> Run | None:
     """Return the trained run of which an untrained recipe seems to be an edit."""
-    if recipe.is_successor or _newest_step(home, recipe):
+    if recipe.is_successor or newest_step(home, recipe):
         return None
     last_of_model = [run for run in all_runs(home)[:1] if run.recipe.model.hash == recipe.model.hash]
     similar = runs_called(home, recipe.name) or last_of_model
     if similar and similar[0].recipe.swarm_id == recipe.swarm_id:  # the founder has been told
         return None
-    before = next((run for run in similar if _newest_step(home, run.recipe)), None)
+    before = next((run for run in similar if newest_step(home, run.recipe)), None)
     return before if before and before.recipe.attempt >= recipe.attempt else None
 
 
@@ -62,7 +62,7 @@ def repeat_notice(home: Home, recipe: Recipe) -> str:
     """Return how to repeat the recipe's run, if that is finished or has trained under another name; else ""."""
     runs = all_runs(home)
     run = next((run for run in runs if run.recipe.root_id == recipe.root_id), None)
-    if run is None or not (step := _newest_step(home, run.recipe)):
+    if run is None or not (step := newest_step(home, run.recipe)):
         return ""
     is_renamed = run not in runs_called(home, recipe.name)
     is_finished = versions_of(home, *run).is_finished
@@ -79,7 +79,7 @@ def repeat_notice(home: Home, recipe: Recipe) -> str:
     )
 
 
-def _newest_step(home: Home, recipe: Recipe) -> int:
+def newest_step(home: Home, recipe: Recipe) -> int:
     try:
         return versions_of(home, recipe, "").head.step
     except StoreError:  # the node repairs its store when it starts

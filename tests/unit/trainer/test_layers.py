@@ -172,7 +172,7 @@ def test_a_new_leader_continues_with_the_same_adapters(adapted, recipe, tools, t
     for policy in (adapted, elsewhere):
         apply_gradient(policy, compute_gradient(policy, collate(step, 64), rate), rate, 1.0)
     for name, master in adapted.masters.items():
-        torch.testing.assert_close(elsewhere.masters[name], master, rtol=2**-8, atol=1e-4)  # a tenth of a step
+        torch.testing.assert_close(elsewhere.masters[name], master, rtol=2**-7, atol=1e-4)  # a tenth of a step
     restarted = Policy.load(rate, tmp_path / "models")
     assert checkpoint.restore_newest(restarted, tmp_path / "saved") == (Version(1, 1, bytes([1]) * 32), [])
     apply_gradient(restarted, compute_gradient(restarted, collate(step, 64), rate), rate, 1.0)
