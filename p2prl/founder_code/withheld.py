@@ -39,6 +39,6 @@ def stand_in(column: str, on_read: Callable[[str], object]) -> Withheld:
     def attribute(self: Withheld, name: str) -> Any:
         return (lambda memo: self) if name == "__deepcopy__" else refuse()
 
-    methods = {f"__{name}__": refuse for name in _OPERATIONS} | {"__getattribute__": attribute}
+    methods: dict[str, Any] = {f"__{name}__": refuse for name in _OPERATIONS} | {"__getattribute__": attribute}
     methods["__repr__"] = lambda self: f"<{label(column)}>"  # To print a whole row is no reason to send all of it.
     return type(label(column), (Withheld,), methods)()  # A TypeError of a built-in function shows the type's name.

@@ -119,7 +119,8 @@ class HeldOutScorer:
             new = sorted({group.index for group in groups} - self._references.keys())
             self._references.update(zip(new, await self._environment.references(new), strict=True))
         except P2prlError as error:  # The score counts without them.
-            self._context.log.warning("the answers of an evaluation can't be read", why=str(error)[:200])
+            if not self._context.pause.draining:  # A stop may have reached the environment's process first.
+                self._context.log.warning("the answers of an evaluation can't be read", why=str(error)[:200])
             return Answers()
         return count_answers(self._recipe, groups, self._references)
 

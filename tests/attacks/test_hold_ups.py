@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from p2prl.records import Group, Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from p2prl.trainer.parallel.messages import WorkUnit
+from p2prl.versions.chain.manifest import compressed
 from p2prl.versions.sync import attestation, model_files
 from tests import factories
 from tests.attacks.siege import Siege, besieged, run
@@ -133,8 +135,8 @@ def test_48_no_false_version_hides_among_many_true_old_ones(
         sent = [*map(true.get, (12, 11, 10, 8, 7, 6, 5, 4, 3, 2)), false, *map(true.get, steps)]
 
         async def manifests(*request: object, **limits: object) -> AsyncIterator[bytes | None]:
-            for each in sent:
-                yield each
+            for before, each in pairwise([b"", *sent]):
+                yield compressed(each, before)
 
         monkeypatch.setattr(newcomer.context.transport, "stream", manifests)
         newcomer.context.rosters.may_learn = lambda peer: peer == learner.context.me

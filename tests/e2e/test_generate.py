@@ -93,7 +93,7 @@ def test_a_task_that_raises_is_shown_and_no_answer_at_all_is_a_failure(tmp_path:
     head, _, tail = text.partition("[environment]")
     for name, code in (("odd", 0), ("mute", 1)):
         environment = f'[environment]\nname = "odd:{name}"\nversion = "odd==1.0"\n\n'
-        (tmp_path / f"{name}.toml").write_text(head + environment + tail[tail.index("[") :])
+        (tmp_path / f"{name}.toml").write_text(head + environment + tail[tail.index("[sampling]") :])
         args = command(tmp_path / "home", "generate", str(tmp_path / f"{name}.toml"), "--count", "1")
         result = subprocess.run(
             ["env", f"PYTHONPATH={site}", *args], capture_output=True, text=True, timeout=400, check=False

@@ -5,6 +5,9 @@ from pathlib import Path
 import pytest
 
 import p2prl
+from p2prl.node.storage.stored_versions import read_versions
+from p2prl.operations.members.removal import former_members
+from p2prl.runtime.paths import Home
 from tests.releases.frozen_homes import unpack
 from tests.releases.shell import Shell
 
@@ -24,7 +27,8 @@ def test_its_members_get_the_weights_and_follow_once(make_node, tmp_path, monkey
 
     friend = make_node("friend").start("--role", "rollout", recipe=p2prl.attach("home").invite())
     friend.wait(lambda: friend.step() == head and "outdated" in friend.health(), "the weights")
-    founder.wait(lambda: p2prl.attach("home").peers(), "the friend")
+    peer = friend.status()["node"]["peer_id"]
+    founder.wait(lambda: peer in former_members(read_versions(Home.locate("home")), ""), "the friend")
     assert founder.step() == head
 
     made = p2prl.attach("home").continue_with()

@@ -84,6 +84,7 @@ SHRUNK = {
     "node.succession.MAX_RETRY_S": 60.0,
 }
 UNCHANGED = {
+    "It only ends a notice.": ("node.succession.NEWS_S",),
     "They end a wait for something that hangs, however long the run is.": (
         "groups.episodes.host.MAX_TURN_S",
         "groups.episodes.remote.MAX_ROUND_S",
@@ -105,7 +106,7 @@ UNCHANGED = {
         "node.status.control.MAX_HEADS",
         "node.curve.MAX_POINTS",
         "node.contributors.SAVE_EVERY",
-        "node.sensors.KEPT_DAYS",
+        "core.traffic_budget.KEPT_DAYS",
         "node.storage.leftovers.IN_USE_S",
         "telemetry.logs.FILE_BYTES",
         "versions.chain.table.SLACK_BYTES",

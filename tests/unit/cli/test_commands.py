@@ -135,7 +135,10 @@ def test_web_prints_a_login_address_that_works(home: Path, node: Served) -> None
 
 
 def test_invite_carries_swarm_and_address(home: Path, node: Served) -> None:
-    assert p2prl(home, "invite").stdout.strip() == f"p2prl://{'7c1e' * 16}?peer=/ip4/127.0.0.1/tcp/7001/p2p/{PEER}"
+    assert (
+        p2prl(home, "invite").stdout.strip()
+        == f"p2prl://{'7c1e' * 16}?peer=/ip4/127.0.0.1/tcp/7001/p2p/{PEER}#key=secret"
+    )
     node.node.status = status(swarm=type(node.node.status.swarm)())
     assert p2prl(home, "invite").exit_code == 1
 

@@ -9,7 +9,6 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.api.recipes import _code_options
-from p2prl.api.reward_source import reward_module
 from p2prl.cli.code_consent import question
 from p2prl.config import NodeConfig
 from p2prl.environments.spec import Member, Spec, open_environment
@@ -179,7 +178,7 @@ async def test_a_scripts_tools_and_environment_travel_as_source(tmp_path):
         def get_reward(self):
             return self.is_open
 
-    code = _code_options((), [greet], Door, Path("door_rewards.py"), reward_module)
+    code = _code_options((), [greet], Door, Path("door_rewards.py"))
     async with tool_client(tmp_path, **vars(code)) as client:
         episodes = await client.open_episodes(0, 2, 0, 0)
         assert await client.say(episodes, call("greet"), call("push")) == ["Hello", "None"]

@@ -109,7 +109,7 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
         (4, 64.0, {}, 0.25),
         (1, 64.0, {}, 0.25),
         (2, 32.0, {"groups_per_step": 2}, 0.25),
-        (64, 128.0, {"groups_per_step": 64}, 0.25),
+        (64, 128.0, {"groups_per_step": 64}, 0.125),
         (4, -1.0, {}, 1e-6 / RATE),
         (4, math.nan, {"training": "lora"}, 1e-5 / RATE),
         (4, 32.0, {"learning_rate": 1e-6}, 1.0),

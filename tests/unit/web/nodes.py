@@ -281,7 +281,7 @@ class Node:
         return [s.SwarmRow(name="words@calm-eel", task=HOSTILE, state="3 nodes, step 7")]
 
     def invite(self) -> str:
-        return f"{self.status.swarm.invite}#key=secret"
+        return self.status.swarm.invite and f"{self.status.swarm.invite}#key=secret"
 
     def members(self) -> s.MembersReport:
         return s.MembersReport(
