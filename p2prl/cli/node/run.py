@@ -12,9 +12,11 @@ import contextlib
 import gc
 import os
 import resource
+import select
 import shutil
 import signal
 import stat
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -108,7 +110,8 @@ def run(
     overrides += tuple(f"{key}={value}" for key, value in options.items() if value)
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
-    setup = set_up(home, recipe or "", overrides, may_ask=not yes, is_confirmed=yes, ipfs=ipfs)
+    with contextlib.nullcontext() if parent_pipe is None else _ending_with_parent(parent_pipe, home):
+        setup = set_up(home, recipe or "", overrides, may_ask=not yes, is_confirmed=yes, ipfs=ipfs)
     if not setup.recipe.is_outdated:
         offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
     _settle_reward_code(home, setup, recipe or "", trust_code)
@@ -349,6 +352,27 @@ def _silence_terminal() -> None:
         for descriptor in (1, 2):
             if stat.S_ISCHR(os.fstat(descriptor).st_mode):
                 os.dup2(nowhere.fileno(), descriptor)
+
+
+@contextlib.contextmanager
+def _ending_with_parent(pipe: int, home: Home) -> Iterator[None]:
+    """Exit if the pipe closes within the block, in which a node may wait for ever for a member to admit it."""
+
+    def check(*_: object) -> None:
+        if select.select([pipe], [], [], 0)[0]:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            raise SystemExit(0)
+
+    before = signal.signal(signal.SIGALRM, check)
+    signal.setitimer(signal.ITIMER_REAL, 1.0, 1.0)
+    try:
+        yield
+    except SystemExit:
+        _remove_demo(home.state.parent)
+        raise
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
 
 
 def _on_parent_pipe(loop: asyncio.AbstractEventLoop, pipe: int, node: "Node") -> None:
