@@ -149,7 +149,7 @@ class Succession:
         self._started_at = stores.context.now()
         self._asked_at = stores.context.now()
         self._searched_at = stores.context.now()
-        self._has_asked_owner = False
+        self._has_returned = bool(stores.context.members and stores.context.members.has_had_members)
         self._heard_at = dict.fromkeys(stores.context.lineage.links, -math.inf)  # of takeovers, by swarm
         self._extra_resources: dict[bytes, str] = {}  # results of `needs_consent`, by swarm
 
@@ -172,10 +172,8 @@ class Succession:
         self._context.lineage.reload()
         await self.exchange.ask_those_ahead()
         owner = self._context.members.owner if self._context.members else ""
-        if owner not in self._stores.peers.others():
-            self._has_asked_owner = False
-        elif not self._has_asked_owner:  # It knows of all that has happened while the two were apart.
-            self._has_asked_owner = await self.exchange.ask([owner])
+        if self._has_returned and owner in self._stores.peers.others():  # It knows what has happened meanwhile.
+            self._has_returned = not await self.exchange.ask([owner])
         leader = self._stores.leadership.leader
         has_other_leader = leader != self._context.me and leader in self._stores.peers.live()
         if now - self._asked_at >= ASK_S:
