@@ -89,7 +89,7 @@ def test_new_fills_in_names_versions_and_hashes(tmp_path: Path) -> None:
         "reasoning_gym:letter_counting",
         "reasoning-gym==0.1.25",
     )
-    assert made.environment.params == {"max_words": 5}
+    assert made.environment.params == {"revision": 2, "max_words": 5}
     assert (made.learner.max_age, made.learner.learning_rate) == (4, 1.2e-3)
     assert made.swarm_id.hex() in result.output
     assert p2prl(tmp_path, "new", "mine", "--out", str(path)).exit_code == 2
