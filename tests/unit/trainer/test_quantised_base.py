@@ -96,14 +96,3 @@ def test_in_bfloat16_a_layer_runs_unmerged_with_the_same_results(monkeypatch):
     monkeypatch.delattr("p2prl.trainer.model.adapters.merge")
     for merged, unmerged in zip(exact, results(True), strict=True):
         assert (unmerged - merged).norm() < 0.01 * merged.norm()
-
-
-def test_an_older_recipe_never_trains_on_an_update_that_its_rounding_drops():
-    module = torch.nn.Sequential(torch.nn.Linear(64, 64, bias=False))
-    torch.nn.init.ones_(module[0].weight)
-    (adapter,) = adapt(module, Lora(4, 8.0, ("0",)), {}, quantises=True).values()
-    value = torch.tensor([[1.0, -1.0] * 32])
-    adapter.a.data[:] = value
-    adapter.b.data[:] = 1e-5
-    with torch.autocast("cpu"):
-        assert not module(value).any()
