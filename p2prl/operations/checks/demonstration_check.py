@@ -2,21 +2,17 @@
 
 import asyncio
 import itertools
-import math
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from statistics import fmean
-
-import msgspec
 
 from p2prl import config
 from p2prl.environments.display import cut_middle
-from p2prl.environments.messages import EncodedDemonstration, ScoringItem
-from p2prl.errors import ConfigError, P2prlError
+from p2prl.environments.messages import EncodedDemonstration
+from p2prl.errors import ConfigError
 from p2prl.founder_code.environment import EnvironmentWithCode
-from p2prl.founder_code.totals import detail
 from p2prl.learner.demonstrations import count_rows, encode_demonstrations, left_out
+from p2prl.operations.checks.demonstration_scores import score_sample, tell_of_scores
 from p2prl.operations.inputs.data import store_data
 from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX, column_of_replies
 from p2prl.operations.reporter import Reporter
@@ -27,15 +23,8 @@ from p2prl.runtime.paths import Home
 from p2prl.runtime.text import counted, escape
 from p2prl.step_records import Episode
 
-NUM_SCORED = 16
 MAX_SHOWN_CHARACTERS = 1200
 MARKS = "\u27e6", "\u27e7"
-
-
-class Scored(msgspec.Struct, frozen=True):
-    row: int  # counted from 1
-    reward: float
-    detail: str
 
 
 def check_demonstrations(
@@ -72,14 +61,14 @@ async def _check(home: Home, recipe: Recipe, reporter: Reporter, runs_code: bool
             if recipe.has_reward_code and not runs_code:
                 return
             indices = {row: each.index for row, each in enumerate(encoded) if each.index is not None}
-            scored = await _score(environment, encoded, indices, reporter)
+            scored = await score_sample(environment, encoded, indices, reporter)
             if len(indices) < len(episodes) and (own := _with_own_rows(home, recipe, source)):
                 await environment.stop()
                 environment = EnvironmentWithCode(own, home, log, settings.reward, has_consent=runs_code)
                 others = {row: row for row in await _own_rows(environment, encoded) if row not in indices}
-                scored += await _score(environment, encoded, others, reporter)
+                scored += await score_sample(environment, encoded, others, reporter)
                 indices |= others
-            _tell_of_scores(scored, reporter)
+            tell_of_scores(recipe, scored, reporter)
             if num_unscored := len(episodes) - len(indices):
                 reporter.note(
                     f"The rewards can't score {num_unscored:,} of the {len(episodes):,} demonstrations, for which no row of "
@@ -139,46 +128,3 @@ async def _own_rows(environment: EnvironmentWithCode, encoded: Sequence[EncodedD
     ready = await environment.start()
     rows = range(len(encoded)) if ready.num_held_out == len(encoded) else ()
     return [row for row in rows if encoded[row].episode]
-
-
-async def _score(
-    environment: EnvironmentWithCode,
-    encoded: Sequence[EncodedDemonstration],
-    indices: dict[int, int],
-    reporter: Reporter,
-) -> list[Scored]:
-    """Score rows from all over the file. `indices` has the prompt for each row."""
-    recipe = environment.recipe
-    scored = []
-    for row in list(indices)[:: max(1, math.ceil(len(indices) / NUM_SCORED))]:
-        episode = encoded[row].episode
-        assert episode is not None
-        try:
-            (prompt,) = await environment.prompts([indices[row]])
-            completion = tuple(itertools.chain(*episode.parts))
-            item = ScoringItem(prompt.index, prompt.token_ids, (completion,), runs=(tuple(map(len, episode.parts)),))
-            if not recipe.has_reward_code:
-                (result,) = await environment.score_items((item,))
-                scored.append(Scored(row + 1, result.rewards[0], result.details[0]))
-                continue
-            scores = await environment.run_reward_code(item)
-        except P2prlError as error:
-            reporter.warn(f"The demonstrations can't be scored: {error}")
-            break
-        if not scores.errors[0]:
-            scored.append(Scored(row + 1, scores.totals[0], detail(recipe.reward.functions, scores.values[0], "")))
-    return scored
-
-
-def _tell_of_scores(scored: Sequence[Scored], reporter: Reporter) -> None:
-    if not scored:
-        return
-    mean = fmean(each.reward for each in scored)
-    reporter.note(f"The rewards give a sample of {counted(len(scored), 'demonstration')} a mean of {mean:.3g}.")
-    worst = min(scored, key=lambda each: each.reward)
-    if worst.reward <= 0 or worst.reward < max(each.reward for each in scored) / 2:
-        num_poor = sum(each.reward <= worst.reward for each in scored)
-        reporter.warn(
-            f"{num_poor} of them got only {worst.reward:g}, the first in row {worst.row} ({worst.detail}). The model will "
-            "learn to answer like that, so check their format and the rewards."
-        )
