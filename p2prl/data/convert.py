@@ -27,7 +27,7 @@ from p2prl.data.chats import Turn, from_json, read_chat, read_tools, with_system
 from p2prl.data.demonstrations import task_of
 from p2prl.data.files import TEST, TRAIN, VALIDATION, DataFile, split_of
 from p2prl.data.guesses import Guess, Guesses
-from p2prl.data.layout import ANSWERS, PROMPTS, first_column, known_columns, recognise, unnested, with_derived
+from p2prl.data.layout import PROMPTS, first_column, known_columns, may_be_solution, recognise, unnested, with_derived
 from p2prl.data.numbers import is_number, only_number
 from p2prl.data.prompt_template import (
     MAX_PROMPT_CHARACTERS,
@@ -48,6 +48,7 @@ from p2prl.errors import ConfigError
 PROGRESS_ROWS = 50_000
 MAX_COLUMNS = 200  # that are reported as unused, or added to rows that lack them
 MANY_TEST_ROWS = 20
+NUM_COMPARED = 200  # rows, in whose other columns the reference is looked for
 _NO_PROMPT = [{"role": "user", "content": ""}]  # where `reset` writes all of it, as in TRL
 PROSE_WORDS = 16  # no completion repeats a longer reference word for word
 # Only the conversion needs these, so no recipe has them.
@@ -74,6 +75,7 @@ class ConvertOptions:
     decimal_comma: bool | None = None
     has_reset: bool = False  # an environment's `reset` gets each row, and may write the prompt
     images: str = ""  # one of `images.MODES`
+    code_words: frozenset[str] = frozenset()  # the columns that the reward code may name
     earlier: Path | None = None  # the canonical file of the run that is continued, which may be missing
     demonstrated: frozenset[str] = frozenset()  # The run's warm start has trained on these tasks; see `task_of`.
 
@@ -147,13 +149,6 @@ def _write(
         return _Conversion(files, output, options, Guesses(), progress).run(dict.fromkeys(more, TEST))
 
 
-_SOLUTION = re.compile(
-    "|".join(ANSWERS)
-    + "|rational|explan|explain|reason|justif|think|thought|deriv|proof|working|worked|formula|equation"
-    "|analysis|correct|gold|chosen|reject|generation|scratch|feedback|hint|(?<![a-z])(cot|steps?|exp|trace)(?![a-z])"
-)
-
-
 class _Conversion:
     def __init__(
         self,
@@ -172,6 +167,7 @@ class _Conversion:
             images=options.images,
         )
         self._num_words = Counter[str]()  # by column, of the text that no prompt already has
+        self._tells = Counter[str]()  # by column, the cells that state the reference less those that don't
         self._files = files
         self._output = output
         self._options = options
@@ -305,7 +301,7 @@ class _Conversion:
         result.decimal_comma = result.grader == "number" and bool(self._answers.decimal_comma)
         if result.grader in ("f1", "json") or result.decimal_comma:
             result.revision = 3
-        ours = ("split", *OWN_COLUMNS, CHAT, TOOLS)
+        ours = ("split", *OWN_COLUMNS, CHAT, TOOLS, *self._options.code_words)
         result.unused_columns = tuple(
             name for name in self._num_words if folded(name) not in self._used and name not in ours
         )
@@ -345,6 +341,9 @@ class _Conversion:
         split = split or (TRAIN if is_demonstrated and digest not in self._sides else self._side_of(task, digest))
         if answers := self._references(row):
             columns[REFERENCE] = answers
+        for name, value in self._cells(row.columns) if counts.total() < NUM_COMPARED else ():
+            if isinstance(value, str) and value.strip():
+                self._tells[name] += 1 if any(_states(value, as_text(each)) for each in answers) else -1
         if layout.system and not is_empty(system := lookup(columns, layout.system)):
             columns[SYSTEM] = as_text(system)
         if not self._lost_backslash and _LOST_BACKSLASH.search(f"{text} {' '.join(map(as_text, answers))}"):
@@ -563,9 +562,13 @@ class _Conversion:
         unused = self._result.unused_columns
         note = f"neither the prompt nor the reference uses these columns: {', '.join(unused)}"
         if self._options.has_reward and not self._layout.answer and not self._options.has_reset:
-            note += ". If one has the right label, name it with --param answer=COLUMN to get a score for each label"
-        # A worked solution would give the answer away.
-        hints = [name for name in unused if not _SOLUTION.search(name.lower()) and fields(f"{{{name}}}")]
+            return f"{note}. If one has the right label, --param answer=COLUMN gives a score for each label"
+        # Without a reference, any column may be the answer. With one, a worked solution would give it away.
+        hints = [
+            name
+            for name in (unused if self._layout.answer else ())
+            if fields(f"{{{name}}}") and not may_be_solution(name) and self._tells[name] <= 0
+        ]
         if not any(map(self._num_words.get, hints)) or self._layout.has_assertions:
             return note
         template = f"{{{max(hints, key=self._num_words.__getitem__)}}}"
@@ -573,6 +576,12 @@ class _Conversion:
             template += f"\n\n{self._layout.template}"
         assignment = shlex.quote(f"template={json.dumps(template, ensure_ascii=False)}")
         return f"{note}. If one belongs to the question and not to its solution, add it like this: --param {assignment}"
+
+
+def _states(text: str, answer: str) -> bool:
+    """Whether the answer is in the text as whole words."""
+    words, wanted = (" ".join(re.findall(r"\w+", each.casefold())) for each in (text, answer))
+    return f" {wanted} " in f" {words} "
 
 
 def _text_of(messages: Sequence[Turn]) -> str:

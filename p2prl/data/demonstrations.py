@@ -11,28 +11,43 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from p2prl.data.chats import Turn
+from p2prl.data.chats import UNTRAINED, Turn
 from p2prl.data.prompt_template import fields
 from p2prl.errors import ConfigError
 
 MAX_ROWS = 20_000
 MAX_BYTES = 2**25
+MAX_REMARKS = 10
 
 
 class Demonstration(msgspec.Struct, frozen=True, omit_defaults=True):
     """`completion` begins and ends with a turn of the assistant. `tools` are the schemas that the prompt offers.
 
-    `wording` is that of the template for which the prompt was written.
+    `wording` is that of the template for which the prompt was written. `row` is its number in the founder's file, where
+    that differs from its place among the demonstrations.
     """
 
     prompt: list[Turn]
     completion: list[Turn]
     tools: list[Turn] = []
     wording: str = ""
+    row: int = 0
+
+    def from_turn(self, number: int) -> "Demonstration":
+        """Move the turns before this one of the completion into the prompt."""
+        return Demonstration([*self.prompt, *self.completion[:number]], self.completion[number:], self.tools)
 
     def as_one_turn(self) -> "Demonstration":
         """Move all but the last turn into the prompt."""
-        return Demonstration([*self.prompt, *self.completion[:-1]], self.completion[-1:], self.tools)
+        return self.from_turn(-1)
+
+    @property
+    def trained_turns(self) -> list[int]:
+        return trained_turns(self.completion)
+
+
+def trained_turns(turns: Sequence[Turn]) -> list[int]:
+    return [number for number, turn in enumerate(turns) if turn["role"] == "assistant" and UNTRAINED not in turn]
 
 
 def task_of(messages: Sequence[Turn]) -> str:
@@ -46,6 +61,20 @@ def wording_of(template: str) -> str:
     for name in fields(template):
         template = template.replace(f"{{{name}}}", "{}")
     return "" if template == "{}" else template
+
+
+def count_rows(remarks: Iterable[tuple[str, str]], num_rows: int) -> list[str]:
+    """Return a sentence for each remark, with the most common first. `remarks` has the name of a row and a remark on it."""
+    rows: dict[str, list[str]] = {}
+    for where, remark in remarks:
+        rows.setdefault(remark, []).append(where)
+    ranked = sorted(rows.items(), key=lambda item: -len(item[1]))
+    if rest := ranked[MAX_REMARKS:]:
+        others = dict.fromkeys(where for _, places in rest for where in places)
+        ranked[MAX_REMARKS:] = [
+            (f"have one of {len(rest):,} rarer problems; for example, they {rest[0][0]}", [*others])
+        ]
+    return [f"{len(places):,} of {num_rows:,} (first in {places[0]}) {remark}" for remark, places in ranked]
 
 
 def file_name(digest: str) -> str:

@@ -42,6 +42,11 @@ _JOINED = re.compile(r"instruction_with_(input|context|passage)")  # an instruct
 _AS_TEXT = "_as_text"  # after a column's name: a list or object as JSON, or options without their own letters
 _FIRST_TEST = "first_test"
 _OWN_LETTER = re.compile(r"\s*\(?([A-Za-z])\s?[.):]\s*(?=\S)")
+_SOLUTION = re.compile(
+    "|".join(ANSWERS)
+    + "|rational|explan|explain|reason|justif|think|thought|deriv|proof|working|worked|formula|equation|sql|program"
+    "|analysis|correct|gold|chosen|reject|generation|scratch|feedback|hint|(?<![a-z])(cot|steps?|exp|trace)(?![a-z])"
+)
 
 
 @dataclass(frozen=True)
@@ -74,6 +79,11 @@ class Layout:
 def known_columns(template: str, answer: str) -> set[str]:
     """Return the names by which a table's header is recognised."""
     return {folded(name) for name in (*PROMPTS, *ANSWERS, *CHOICES, *fields(template), answer) if name}
+
+
+def may_be_solution(column: str) -> bool:
+    """Whether a column's name suggests that it would give the answer away in a prompt."""
+    return _SOLUTION.search(column.lower()) is not None
 
 
 def unnested(columns: dict[str, Any], template: str) -> list[dict[str, Any]]:
@@ -109,7 +119,10 @@ def recognise(
     """Return the layout of a data set's first row, which `where` names. The other arguments are the user's choices."""
     prompt = first_column(columns, PROMPTS)
     if not template and not prompt:
-        longest = max(columns, key=lambda name: len(columns[name]) if isinstance(columns[name], str) else 0)
+        texts = [name for name in columns if isinstance(columns[name], str) and folded(name) != folded(answer)]
+        texts = [name for name in texts if not may_be_solution(name)]
+        is_known = len(texts) == 1 or answer or first_column(columns, ANSWERS)  # Otherwise any may be the answer.
+        longest = max(texts if is_known else (), key=lambda name: len(columns[name]), default="COLUMN")
         assignment = shlex.quote(f"template={{{longest}}}")
         raise ConfigError(
             f"{where} has the columns {', '.join(columns)}, and none is known as the prompt. Name it, like "

@@ -137,18 +137,22 @@ class DemonstrationRules(msgspec.Struct, frozen=True):
     tools_json: str = "[]"  # the schemas of the recipe's tools
     rewrites_prompts: bool = False  # An environment or an agent makes the prompt of a row.
     agent_system_json: str = ""  # With an agent, this lists its system message, if it has one.
+    with_texts: bool = False
 
 
 class EncodedDemonstration(msgspec.Struct, frozen=True):
     """`index` is that of the training prompt with the same task. Without an `episode`, `fault` says why.
 
-    `doubt` says what may be wrong with a row that is trained on.
+    `doubts` say what was changed or may be wrong in a row that is trained on. `texts` are the episode's prompt and parts,
+    if they were asked for. `row` is the number of the row in the founder's file.
     """
 
     episode: Episode | None = None
     index: int | None = None
     fault: str = ""
-    doubt: str = ""
+    doubts: tuple[str, ...] = ()
+    texts: tuple[str, ...] = ()
+    row: int = 0
 
 
 class Request(msgspec.Struct, frozen=True):

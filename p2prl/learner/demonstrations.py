@@ -2,13 +2,12 @@
 
 import asyncio
 import json
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
 from p2prl.core.ports import EnvironmentPort
-from p2prl.data.demonstrations import read_file, wording_of
+from p2prl.data.demonstrations import count_rows, read_file, wording_of
 from p2prl.environments.messages import DemonstrationRules, EncodedDemonstration
 from p2prl.errors import ConfigError
 from p2prl.evaluation import conditions
@@ -19,9 +18,17 @@ from p2prl.recipe.warm_start import template_of
 from p2prl.runtime.paths import Home
 
 ROWS_AT_ONCE = 64
+PROGRESS_ROWS = 64 * ROWS_AT_ONCE
 
 
-async def encode_demonstrations(recipe: Recipe, home: Home, environment: EnvironmentPort) -> list[EncodedDemonstration]:
+async def encode_demonstrations(
+    recipe: Recipe,
+    home: Home,
+    environment: EnvironmentPort,
+    *,
+    with_texts: bool = False,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> list[EncodedDemonstration]:
     """Return one result for each row. With tools, this runs the founder's code. Raises P2prlError."""
     rows = await asyncio.to_thread(read_file, recipe.warm_start.hash, home.data_folders(recipe.swarm_id))
     if any(row.wording != wording_of(template_of(recipe)) for row in rows):
@@ -29,11 +36,15 @@ async def encode_demonstrations(recipe: Recipe, home: Home, environment: Environ
             "the demonstrations were written for another template of prompts. Name them again with --demonstrations, "
             "or leave them out with --demonstrations ''"
         )
-    rules = await _rules(recipe, home, environment)
+    rules = msgspec.structs.replace(await _rules(recipe, home, environment), with_texts=with_texts)
     encoded: list[EncodedDemonstration] = []
     for start in range(0, len(rows), ROWS_AT_ONCE):
-        lines = [msgspec.json.encode(row) for row in rows[start : start + ROWS_AT_ONCE]]
-        encoded += await environment.encode_demonstrations(lines, rules)
+        batch = rows[start : start + ROWS_AT_ONCE]
+        results = await environment.encode_demonstrations([*map(msgspec.json.encode, batch)], rules)
+        for row, result in zip(batch, results, strict=True):
+            encoded.append(msgspec.structs.replace(result, row=row.row or len(encoded) + 1))
+        if len(rows) > PROGRESS_ROWS and len(encoded) % PROGRESS_ROWS == 0:
+            progress(len(encoded), len(rows))
     if not any(each.episode for each in encoded):
         raise ConfigError(f"no demonstration can be used: {'. '.join(left_out(encoded)) or 'there is none'}")
     return encoded
@@ -41,15 +52,7 @@ async def encode_demonstrations(recipe: Recipe, home: Home, environment: Environ
 
 def left_out(encoded: Sequence[EncodedDemonstration]) -> list[str]:
     """Return a sentence for each reason why rows are not trained on."""
-    return count_rows([each.fault for each in encoded])
-
-
-def count_rows(remarks: Sequence[str]) -> list[str]:
-    """Return a sentence for each of the most common remarks, of which each row has one or ""."""
-    return [
-        f"{count:,} of {len(remarks):,} (first in row {remarks.index(remark) + 1}) {remark}"
-        for remark, count in Counter(filter(None, remarks)).most_common(5)
-    ]
+    return count_rows(((f"row {each.row}", each.fault) for each in encoded if each.fault), len(encoded))
 
 
 async def _rules(recipe: Recipe, home: Home, environment: EnvironmentPort) -> DemonstrationRules:

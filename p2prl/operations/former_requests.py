@@ -19,6 +19,7 @@ from p2prl.errors import ConfigError
 from p2prl.operations.defaults.draft import values_of
 from p2prl.operations.document import Settings
 from p2prl.operations.inputs.data_source import whole_copy
+from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX
 from p2prl.operations.origin import Origin
 from p2prl.operations.recipe_request import RecipeRequest
 from p2prl.operations.request_hash import (
@@ -51,7 +52,10 @@ def former_run(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe
         is_candidate = bool(stored) or _has_values(run.recipe, draft, given)
         # Releases before 0.9.0 may have drawn another test set from the same rows.
         by_side = bool(stored or request.test)
-        if has_origins_task or (is_candidate and _has_same_inputs(home, run.recipe, draft, by_side=by_side)):
+        is_column = (request.demonstrations or "").startswith(COLUMN_PREFIX)
+        if has_origins_task or (
+            is_candidate and _has_same_inputs(home, run.recipe, draft, by_side=by_side, is_column=is_column)
+        ):
             if stored and not request.is_draft:  # Today's hash takes its place, and notices every edit of the inputs.
                 with contextlib.suppress(OSError):
                     (home.requests / stored).rename(home.requests / hash_request(home, request, origin, draft))
@@ -89,13 +93,13 @@ def _has_values(earlier: Recipe, draft: Recipe, given: Settings) -> bool:
     return earlier.is_outdated and all(theirs.get(key) == ours[key] for key in keys)
 
 
-def _has_same_inputs(home: Home, earlier: Recipe, draft: Recipe, *, by_side: bool) -> bool:
+def _has_same_inputs(home: Home, earlier: Recipe, draft: Recipe, *, by_side: bool, is_column: bool) -> bool:
     ours, theirs = (each.environment.members for each in (draft, earlier))
     try:
         return (
             len(ours) == len(theirs)
             and all(_is_same_task(home, *pair, by_side=by_side) for pair in zip(theirs, ours, strict=True))
-            and _has_same_demonstrations(home, earlier, draft)
+            and _has_same_demonstrations(home, earlier, draft, is_column=is_column)
         )
     except (ConfigError, OSError, ValueError):  # The run's files are gone or damaged.
         return False
@@ -110,18 +114,26 @@ def _is_same_task(home: Home, earlier: recipes.MixMember, draft: recipes.MixMemb
     before, now = (find_data(each.name.removeprefix("dataset:"), folders) for each in (earlier, draft))
     now = whole if (whole := whole_copy(home, draft.name)).is_file() else now
     names_before, names_now = ({name for row in _rows(path) for name in row} for path in (before, now))
-    shared = sorted(names_before & names_now - (set() if by_side else {canonical.SPLIT}))
+    shared = sorted(names_before & names_now - {canonical.CHAT} - (set() if by_side else {canonical.SPLIT}))
     rows_before, rows_now = ({hash_value([*map(row.get, shared)]) for row in _rows(path)} for path in (before, now))
     return rows_before == rows_now
 
 
-def _has_same_demonstrations(home: Home, earlier: Recipe, draft: Recipe) -> bool:
-    """Today's conversion may leave rows out or read their replies in another way, but it has no other prompts."""
+def _has_same_demonstrations(home: Home, earlier: Recipe, draft: Recipe, *, is_column: bool) -> bool:
+    """Today's conversion may leave rows out, and read their replies, marks and history in another way.
+
+    But each of its rows has a question that was there before. Of a column, it may also take other rows.
+    """
     if not (earlier.warm_start.hash and draft.warm_start.hash):
         return earlier.warm_start.hash == draft.warm_start.hash
     paths = [demonstrations.find_file(each.warm_start.hash, (home.datasets,)) for each in (earlier, draft)]
-    before, now = ({hash_value(row["prompt"]) for row in (_rows(path) if path else ())} for path in paths)
-    return now <= before
+    before, now = ([*map(_questions, _rows(path) if path else ())] for path in paths)
+    known = set[str]().union(*before)
+    return (any if is_column else all)(not known.isdisjoint(questions) for questions in now)
+
+
+def _questions(row: dict[str, Any]) -> set[str]:
+    return {turn["content"] for turn in (*row["prompt"], *row["completion"]) if turn["role"] == "user"}
 
 
 def _rows(path: Path) -> Iterator[dict[str, Any]]:

@@ -8,7 +8,9 @@ import os
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
+from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.env import check_text, reply_of
 from p2prl.cli.recipe.new import new
@@ -130,6 +132,31 @@ def check(ctx: click.Context, name: str | None, as_json: bool) -> None:
     echo(check_text(checked))
     for warning in warnings:
         echo(f"! {escape(warning)}")
+
+
+@recipe.command()
+@click.argument("name")
+@consent_option
+@json_command
+def demonstrations(ctx: click.Context, name: str, trust_code: bool | None, as_json: bool) -> None:
+    """Show all that the warm start of a recipe trains on.
+
+    Each row is shown as the model sees it, with its trained tokens marked, or with the reason why it is left out.
+    """
+    from p2prl.operations.checks.demonstration_check import show_demonstrations
+
+    rows = show_demonstrations(home_of(ctx), name, trust_code, Terminal())
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "demonstrations": msgspec.to_builtins(rows)})
+        return
+    for row in rows:
+        remarks = (
+            [f"Left out, as rows that {row.left_out}"]
+            if row.left_out
+            else [f"Such rows {each}" for each in row.warnings]
+        )
+        lines = (f"--- row {row.row}", *(f"! {remark}." for remark in remarks), row.marked_text)
+        echo(escape("\n".join(filter(None, lines)), keep="\n\t"))
 
 
 def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready") -> "ModelProbe":

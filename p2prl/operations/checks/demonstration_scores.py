@@ -42,8 +42,9 @@ async def score_sample(
         assert episode is not None
         try:
             (prompt,) = await environment.prompts([indices[row]])
-            completion = tuple(itertools.chain(*episode.parts))
-            item = ScoringItem(prompt.index, prompt.token_ids, (completion,), runs=(tuple(map(len, episode.parts)),))
+            parts = episode.parts if recipe.environment.max_turns > 1 else episode.parts[-1:]
+            completion = tuple(itertools.chain(*parts))
+            item = ScoringItem(prompt.index, prompt.token_ids, (completion,), runs=(tuple(map(len, parts)),))
             if recipe.has_reward_code:
                 result = as_scoring_result(await environment.run_reward_code(item), recipe.reward.functions)
             else:
@@ -53,7 +54,7 @@ async def score_sample(
             break
         if not result.unscored:
             by_function = result.by_function[0] if result.by_function else {}
-            scored.append(Scored(row + 1, result.rewards[0], result.details[0], by_function))
+            scored.append(Scored(encoded[row].row, result.rewards[0], result.details[0], by_function))
     return scored
 
 

@@ -61,6 +61,7 @@ def store_data(
         has_reset=has_reset,
         earlier=earlier,
         demonstrated=demonstrated,
+        code_words=frozenset(code_words or ()),
     )
     with staged_file(home) as staged:
         converted = convert(files, staged, options, lambda count: reporter.note(f"{count:,} rows converted"))

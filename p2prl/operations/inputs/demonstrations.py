@@ -1,7 +1,8 @@
 """Read the value of `--demonstrations`, store its rows by their hash, and name them in a recipe's [warm_start]."""
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -10,24 +11,20 @@ from tomlkit import TOMLDocument
 
 from p2prl.core.lineage import Lineage
 from p2prl.data import demonstrations
-from p2prl.data.demonstration_rows import (
-    COMPLETIONS,
-    checked,
-    completion_column,
-    is_marked_bad,
-    read_completion,
-    read_demonstration,
-)
-from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration
+from p2prl.data.chats import THOUGHT, UNTRAINED, Turn
+from p2prl.data.demonstration_rows import CHATS, THOUGHTS, DemonstrationRow, TaskColumns, rows_within
+from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration, count_rows
 from p2prl.data.files import TRAIN, split_of
-from p2prl.data.layout import known_columns, unnested
+from p2prl.data.layout import known_columns
 from p2prl.data.prompt_template import is_empty, lookup
 from p2prl.data.readers import read_rows
-from p2prl.data.tables import Reading
+from p2prl.data.tables import Reading, folded
 from p2prl.errors import ConfigError
+from p2prl.models.chat.thoughts import THINK_CLOSE, THINK_OPEN
 from p2prl.models.chat.tool_messages import split_tools
-from p2prl.operations.document import recipe_of, set_values
+from p2prl.operations.document import recipe_of, set_needs, set_values
 from p2prl.operations.inputs.data import source_files
+from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.stored_rows import open_rows
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
@@ -36,6 +33,8 @@ from p2prl.runtime.paths import Home, replace_file
 
 COLUMN_PREFIX = "column:"
 MAX_FROM_COLUMN = 2000
+MAX_NAMED = 50
+FIRST_TO_SKIP_TURNS = "0.10.0"  # An earlier leader would imitate a marked reply between two others.
 TOO_MANY = "Take fewer, or train on all of them with TRL's SFTTrainer and name its result with --model"
 
 
@@ -48,20 +47,84 @@ def set_demonstrations(
     if not source:
         return
     recipe = recipe_of(document, "the recipe")
+    task = _task_columns(home, recipe, params)
+    tally = _Tally()
     if source.startswith(COLUMN_PREFIX):
-        rows = _from_column(home, recipe, source.removeprefix(COLUMN_PREFIX), reporter)
+        rows = _from_column(home, recipe, source.removeprefix(COLUMN_PREFIX), task, tally, reporter)
     else:
-        rows = _from_files(source, template_of(recipe), str(params.get("encoding", "")), reporter)
+        rows = _from_files(source, task, params, tally, reporter)
     content = bytearray()
-    wording = demonstrations.wording_of(template_of(recipe))
+    wording = demonstrations.wording_of(task.template)
     for number, row in enumerate(rows, 1):
-        content += demonstrations.encode_file([msgspec.structs.replace(row, wording=wording)])
+        place = 0 if tally.num_rows == number else tally.num_rows
+        content += demonstrations.encode_file([msgspec.structs.replace(row, wording=wording, row=place)])
         if number > MAX_ROWS or len(content) > MAX_BYTES:
             limit = f"{MAX_ROWS:,} rows" if number > MAX_ROWS else f"{MAX_BYTES // 2**20} MiB"
             raise ConfigError(f"{source} has more than {limit} of demonstrations. {TOO_MANY}")
+        if any(UNTRAINED in turn for turn in row.completion):
+            set_needs(document, FIRST_TO_SKIP_TURNS)
     if not content:
-        raise ConfigError(f"{source} has no rows to train on; name other demonstrations")
+        causes = ". ".join(count_rows(tally.faults, tally.num_rows)) or "name other demonstrations"
+        raise ConfigError(f"{source} has no rows to train on: {causes}")
+    tally.tell(reporter)
     set_values(document, {"warm_start.hash": _store(home, bytes(content))})
+
+
+class _Tally:
+    """What became of the rows that were read. `faults` and `remarks` have the name of a row, and what is said of it."""
+
+    def __init__(self) -> None:
+        self.num_rows = 0
+        self.faults: list[tuple[str, str]] = []
+        self.remarks: list[tuple[str, str]] = []
+        self.taken: dict[str, None] = {}
+        self.unused: dict[str, None] = {}
+
+    def read(self, row: DemonstrationRow, where: str, read: Callable[[], Demonstration]) -> Demonstration | None:
+        """Count a row, and return None if it is left out."""
+        self.num_rows += 1
+        try:
+            demonstration = read()
+        except ConfigError as error:
+            self.faults.append((where, f"can't be trained: {error}"))
+            return None
+        self.remarks += ((where, remark) for remark in dict.fromkeys(row.remarks))
+        return demonstration
+
+    def tell(self, reporter: Reporter) -> None:
+        if self.taken:
+            reporter.note(f"The demonstrations take {', and '.join(self.taken)}.")
+        if self.unused:
+            names = ", ".join(itertools.islice(self.unused, MAX_NAMED))
+            reporter.warn(f"These columns of the demonstrations are not used: {names}.")
+        for fault in count_rows(self.faults, self.num_rows):
+            reporter.warn(f"Left out of the demonstrations: {fault}.")
+        for remark in count_rows(self.remarks, self.num_rows):
+            reporter.warn(f"Of the demonstrations, {remark}.")
+
+
+def _task_columns(home: Home, recipe: Recipe, params: Mapping[str, Any]) -> TaskColumns:
+    source = recall(home, recipe.environment.name)
+    return TaskColumns(
+        template=template_of(recipe),
+        answer=str(params.get("answer") or (source.params.get("answer", "") if source else "")),
+        grader="" if recipe.has_reward_code else str(recipe.environment.params.get("grader", "")),
+        has_turns=recipe.has_tools,
+    )
+
+
+def show_thoughts(home: Home, recipe: Recipe) -> bool:
+    """Whether at least half of the recipe's demonstrations end with a thought, as far as this home has them."""
+    folders = home.data_folders(recipe.swarm_id)
+    if not recipe.warm_start.hash or not demonstrations.find_file(recipe.warm_start.hash, folders):
+        return False
+    rows = demonstrations.read_file(recipe.warm_start.hash, folders)
+    return 2 * sum(_has_thought(row.completion[-1]) for row in rows) >= len(rows)
+
+
+def _has_thought(turn: Turn) -> bool:
+    inline, mark, _ = turn["content"].partition(THINK_CLOSE)
+    return bool(turn.get(THOUGHT, "").strip() or (mark and inline.replace(THINK_OPEN, "").strip()))
 
 
 def keep_demonstrations(home: Home, origin: Recipe) -> None:
@@ -107,10 +170,11 @@ def settle_warm_start(
     return False
 
 
-def column_of_replies(source: str, template: str) -> str:
+def column_of_replies(home: Home, recipe: Recipe, source: str) -> str:
     """Return the column from which the first row of a file takes its completion."""
-    columns, _ = next(_training_rows(source, template, "", Reporter()), ({}, ""))
-    return completion_column(columns, template)
+    task = _task_columns(home, recipe, {})
+    columns, _ = next(_training_rows(source, task, {}, Reporter()), ({}, ""))
+    return DemonstrationRow(columns, task).reply_column
 
 
 def _store(home: Home, content: bytes) -> str:
@@ -121,9 +185,10 @@ def _store(home: Home, content: bytes) -> str:
 
 
 def _training_rows(
-    source: str, template: str, encoding: str, reporter: Reporter
+    source: str, task: TaskColumns, params: Mapping[str, Any], reporter: Reporter
 ) -> Iterator[tuple[Mapping[str, Any], str]]:
-    reading = Reading({*known_columns(template, ""), *COMPLETIONS}, encoding, images="")
+    known = {*known_columns(task.template, ""), *map(folded, (*task.reply_columns, *CHATS, *THOUGHTS))}
+    reading = Reading(known, str(params.get("encoding", "")), images=str(params.get("images", "")))
     num_skipped = 0
     for file in source_files(source, reporter):
         for row in read_rows(file.path, reading) if file.split in ("", TRAIN) else ():
@@ -131,7 +196,7 @@ def _training_rows(
             if isinstance(declared, str) and split_of(declared) not in ("", TRAIN):
                 num_skipped += 1
                 continue
-            for columns in unnested(row.columns, template) or [row.columns]:
+            for columns in rows_within(row.columns, task):
                 yield columns, row.where
     if num_skipped:
         reporter.note(f"{num_skipped:,} rows of {source} are marked for validation or tests, and are left out.")
@@ -139,18 +204,24 @@ def _training_rows(
         reporter.warn(guess.text)
 
 
-def _from_files(source: str, template: str, encoding: str, reporter: Reporter) -> Iterator[Demonstration]:
-    num_bad = 0
-    for columns, where in _training_rows(source, template, encoding, reporter):
-        if is_marked_bad(columns, template):
-            num_bad += 1
-        else:
-            yield read_demonstration(columns, template, where)
-    if num_bad:
-        reporter.note(f"{num_bad:,} rows of {source} are marked as bad by their label, and are left out.")
+def _from_files(
+    source: str, task: TaskColumns, params: Mapping[str, Any], tally: _Tally, reporter: Reporter
+) -> Iterator[Demonstration]:
+    for columns, where in _training_rows(source, task, params, reporter):
+        row = DemonstrationRow(columns, task)
+        if row.is_marked_bad:
+            tally.num_rows += 1
+            tally.faults.append((where, "are marked as bad by their label"))
+        elif demonstration := tally.read(row, where, row.read):
+            taken = {"replies": row.reply_column or row.chat_column, "thoughts": row.thought_column}
+            tally.taken |= {f"their {what} from the column {name}": None for what, name in taken.items() if name}
+            tally.unused |= dict.fromkeys(row.unused_columns)
+            yield demonstration
 
 
-def _from_column(home: Home, recipe: Recipe, name: str, reporter: Reporter) -> Iterator[Demonstration]:
+def _from_column(
+    home: Home, recipe: Recipe, name: str, task: TaskColumns, tally: _Tally, reporter: Reporter
+) -> Iterator[Demonstration]:
     """Rows with an empty cell are skipped, so a founder may write solutions for only a few."""
     if (rows := open_rows(home, recipe)) is None:
         raise ConfigError(f"{COLUMN_PREFIX}{name} needs a task from one data set. Add --data FILE, or name a file")
@@ -160,7 +231,8 @@ def _from_column(home: Home, recipe: Recipe, name: str, reporter: Reporter) -> I
     filled = [
         index
         for index, columns in zip(indices, stored, strict=True)
-        if not is_empty(lookup(columns, name)) and not (is_rated and is_marked_bad(columns, rows.params["template"]))
+        if (lookup(columns, name) in ([], {}) or not is_empty(lookup(columns, name)))
+        and not (is_rated and DemonstrationRow(columns, task).is_marked_bad)
     ]
     if not filled:
         known = (column for column in rows.file.row(0)[0] if not column.startswith("_"))
@@ -171,7 +243,6 @@ def _from_column(home: Home, recipe: Recipe, name: str, reporter: Reporter) -> I
     for index in filled:
         columns, where = rows.file.row(index)
         prompt, tools = split_tools(rows.messages(index))
-        completion = read_completion(lookup(columns, name), f"column {name!r} of {where}")
-        if len(completion) > 1:  # The cell may hold the whole chat.
-            completion = list(itertools.dropwhile(prompt.__contains__, completion))
-        yield checked(Demonstration(prompt, completion, [*map(dict, tools)]), where)
+        row = DemonstrationRow(columns, task)
+        if demonstration := tally.read(row, where, partial(row.read_reply, name, prompt, [*map(dict, tools)])):
+            yield demonstration

@@ -8,6 +8,7 @@ import contextlib
 import json
 import shlex
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from p2prl.models.lora_rule import targets_warning
 from p2prl.models.shape import Shape, find_shape, prepared_shape
 from p2prl.node.startup.base_model import prepare_model
 from p2prl.operations.document import recipe_of, set_needs, set_values
+from p2prl.operations.inputs.demonstrations import show_thoughts
 from p2prl.operations.inputs.prompt_format import set_format
 from p2prl.recipe import Recipe
 from p2prl.recipe.rates import length_warning
@@ -56,10 +58,11 @@ def set_model(
     user set. `strings`: the prompts of new data, if they are strings.
     """
     section: Any = document.get("model", {})
+    suit = partial(suit_model, shows_thoughts=show_thoughts(home, recipe_of(document, "the new recipe")))
     if source is None:
         if not options and not any(key.startswith(PROMPT_KEYS) for key in user_keys):
             folder = cached_model(home, str(section["source"])) if strings else None
-            return suit_model(document, folder, options, user_keys, strings) if folder else []
+            return suit(document, folder, options, user_keys, strings) if folder else []
         prepared = asyncio.run(prepare_model(str(section["source"]), home))
     else:
         # Arguments of `prepare_process`: check no objective, and hash the model's files so that peers can serve them.
@@ -73,7 +76,7 @@ def set_model(
     folder = None if prepared.source.startswith("builtin:") else prepared.weights.parent
     if folder and json.loads((folder / "config.json").read_bytes()).get("attn_logit_softcapping"):
         set_needs(document, FIRST_TO_CAP)
-    return suit_model(document, folder, options, user_keys, strings)
+    return suit(document, folder, options, user_keys, strings)
 
 
 def cached_model(home: Home, source: str) -> Path | None:
@@ -112,10 +115,12 @@ def suit_model(
     options: Mapping[str, Any],
     user_keys: Collection[str],
     strings: Sequence[Sequence[Message]] = (),
+    *,
+    shows_thoughts: bool = False,
 ) -> list[str]:
     """Change a recipe's document to suit the prepared model in `folder`, and return what to tell the user.
 
-    `folder` is None for the built-in policy.
+    `folder` is None for the built-in policy. `shows_thoughts`: the recipe's demonstrations have thoughts.
     """
     _set_options(document, options)
     recipe = recipe_of(document, "the new recipe")
@@ -146,7 +151,8 @@ def suit_model(
     if not template.has_system_role:
         notes.append("The chat template has no system role: a system prompt goes before the first user message.")
     if template.thinks or template.asks_for_thought(tokenizer.thought_marks):
-        notes.append(_fit_thinking(document, recipe, template, shape, "sampling.max_new_tokens" in user_keys))
+        switch = "" if shows_thoughts else template.thinking_switch
+        notes.append(_fit_thinking(document, recipe, switch, shape, "sampling.max_new_tokens" in user_keys))
     return notes
 
 
@@ -204,13 +210,10 @@ def _check_options(template: ChatTemplate | None, options: Mapping[str, Any]) ->
         raise ConfigError(f"the model's chat template has no variable {unknown[0]!r}. Its variables: {known}")
 
 
-def _fit_thinking(
-    document: TOMLDocument, recipe: Recipe, template: ChatTemplate, shape: Shape, length_is_given: bool
-) -> str:
-    """If a reasoning model has too few tokens, turn thinking off or else raise the limit. Returns a note for the user."""
+def _fit_thinking(document: TOMLDocument, recipe: Recipe, switch: str, shape: Shape, length_is_given: bool) -> str:
+    """If a reasoning model has too few tokens, turn its `switch` off or else raise the limit. Returns a note."""
     length = recipe.sampling.max_new_tokens
     enough = min(THINKING_TOKENS, shape.max_positions // 2)
-    switch = template.thinking_switch
     if length >= min(MIN_THINKING_TOKENS, enough):
         return f"The model thinks before it answers, within sampling.max_new_tokens = {length}."
     if switch and switch not in recipe.model.template_options:

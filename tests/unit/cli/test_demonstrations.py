@@ -12,8 +12,10 @@ from p2prl.operations.inputs import demonstrations as inputs
 from p2prl.operations.inputs.stored_rows import held_out_tasks
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
+from tests import families
 from tests.unit.cli.homes import add_versions
 from tests.unit.cli.test_founders_changes import found, run
+from tests.unit.cli.test_model_checks import SWITCHED
 from tests.unit.cli.test_own_data import p2prl
 
 pytestmark = pytest.mark.slow
@@ -97,16 +99,54 @@ def test_a_copy_with_another_template_needs_them_again():
     assert "0+10+10=\u27e602" in run(*words, *SOLVED)
 
 
-def test_rows_that_are_marked_or_have_several_replies_are_counted():
+def test_every_row_is_shown_under_its_number_in_the_file_or_counted_with_its_cause():
     turns = [
-        {"role": role, "content": text} for role, text in zip(["user", "assistant"] * 2, ["1+1=", "2"] * 2, strict=True)
+        {"role": role, "content": text} for role, text in zip(["user", "assistant"] * 3, ["1+1=", "2"] * 3, strict=True)
     ]
+    turns[3]["loss"] = False
     rejected = {"prompt": "40+10=", "completion": "99", "label": False}
-    good = {"prompt": "40+10=", "completion": "05", "label": True}
-    write("solved.jsonl", [rejected, rejected | {"label": 0}, good, good | {"split": "dev"}, {"messages": turns}])
-    said = new("mine", *SOLVED)[1]
-    assert "2 rows of solved.jsonl are marked as bad" in said and "1 rows of solved.jsonl are marked" in said
-    assert "1 of 2 (first in row 2) have several replies" in said
+    good = {"prompt": "40+10=", "completion": "05", "label": True, "source": "me"}
+    long = good | {"completion": "1" * 99}
+    rows = [rejected, rejected | {"label": 0}, good | {"completion": ""}, good, {"messages": turns}, long]
+    write("solved.jsonl", [*rows, good | {"split": "dev"}])
+    recipe, said = new("mine", *SOLVED)
+    assert (
+        "2 of 6 (first in line 1 of solved.jsonl) are marked as bad" in said
+        and "1 rows of solved.jsonl are marked" in said
+    )
+    assert "1 of 6 (first in line 3 of solved.jsonl) can't be trained" in said and "(first in row 6) are longer" in said
+    assert "are not used: source" in said and recipe.needs == "0.10.0"
+    text = run("recipe", "demonstrations", "mine.toml")
+    assert "--- row 5\n1+1=\u27e62\u27e71+1=21+1=\u27e62\u27e7\n--- row 6\n! Left out" in text
+    first, _, last = json.loads(run("recipe", "demonstrations", "mine.toml", "--json").splitlines()[-1])[
+        "demonstrations"
+    ]
+    assert [(span["text"], span["is_trained"], len(span["token_ids"])) for span in first["spans"]] == [
+        ("40+10=", False, 6),
+        ("05", True, 3),
+    ]
+    assert (first["row"], last["spans"]) == (4, []) and "max_new_tokens" in last["left_out"]
+
+
+def test_the_tasks_own_file_works_where_its_answer_is_named():
+    write("own.jsonl", sums(10, 30, "digits"))
+    words = ("--data", "own.jsonl", "--param", "answer=digits")
+    assert "from the column digits" in run("recipe", "new", "mine", *words, "--demonstrations", "own.jsonl")
+    assert "a mean of 1." in run("recipe", "new", "copy", "--from", "mine.toml", "--demonstrations", "own.jsonl")
+
+
+def test_a_column_that_the_reward_takes_is_neither_unused_nor_advised_for_the_prompt():
+    write("own.jsonl", [row | {"note": "a b c"} for row in sums(10, 30, "digits")])
+    Path("rewards.py").write_text("def same(completions, digits, **columns):\n    return [0.0 for _ in completions]\n")
+    said = run("recipe", "new", "mine", "--data", "own.jsonl", "--reward", "rewards.py", "--no-trust-code")
+    assert "uses these columns: note." in said and "template=" not in said
+
+
+def test_demonstrations_with_thoughts_keep_thinking_on(tmp_path):
+    model = families.write(families.FAMILIES["llama"], tmp_path / "model", SWITCHED)
+    write("solved.jsonl", [row | {"reasoning": "Add."} for row in sums(10, 12)])
+    recipe, said = new("mine", *SOLVED, "--model", f"folder:{model}", "--no-try")
+    assert not recipe.model.template_options and "\u27e6<think>\n    Add." in said
 
 
 def test_a_stage_whose_column_has_more_rows_does_not_repeat_it():

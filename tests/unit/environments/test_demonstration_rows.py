@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from p2prl.data.demonstration_rows import read_demonstration
+from p2prl.data.demonstration_rows import DemonstrationRow, TaskColumns, rows_within
 from p2prl.data.demonstrations import Demonstration
 from p2prl.errors import ConfigError
 
@@ -11,8 +11,31 @@ REPLY = {"role": "assistant", "content": "4"}
 CALL = {"id": "a", "type": "function", "function": {"name": "f", "arguments": '{"x": 1}'}}
 
 
-def read(columns, template="{question}"):
-    return read_demonstration(columns, template, "line 7")
+def row_of(columns, template="{question}", grader="exact", **task):
+    return DemonstrationRow(columns, TaskColumns(template, grader=grader, **task))
+
+
+def read(columns, template="{question}", **task):
+    return row_of(columns, template, **task).read()
+
+
+def remarks_on(columns, **task):
+    row = row_of(columns, **task)
+    row.read()
+    return " ".join(row.remarks)
+
+
+def calling(arguments, **more):
+    return {
+        "role": "assistant",
+        "content": "",
+        "tool_calls": [{"function": {"name": "f", "arguments": arguments}}],
+        **more,
+    }
+
+
+def arguments_of(columns):
+    return read(columns).completion[0]["tool_calls"][0]["function"]["arguments"]
 
 
 @pytest.mark.parametrize(
@@ -31,6 +54,11 @@ def read(columns, template="{question}"):
         {"prompt": "2+2?", "chosen": [REPLY], "rejected": []},
         {"chosen": [USER, REPLY], "rejected": []},
         {"question": "2+2?", "answers": ["4", "four"]},
+        {"question": "2+2?", "answers": {"text": ["4"], "answer_start": [0]}},
+        {"conversations": [{"from": "human", "value": "2+2?"}], "chosen": {"from": "gpt", "value": "4"}},
+        {"problem": "2+2?", "generated_solution": "4", "expected_answer": "four"},
+        {"segments": [{"label": False, "text": "2+2?"}, {"label": True, "text": "4"}]},
+        {"prompt": "2+2?", "completion": None, "response": "4", "messages": None},
     ],
 )
 def test_the_usual_layouts_give_one_demonstration(columns):
@@ -87,9 +115,125 @@ def test_results_get_the_names_of_their_calls_and_a_last_one_is_dropped():
         ({"messages": [USER, REPLY, REPLY]}, "out of turn"),
         ({"messages": [USER, REPLY, {"role": "tool", "content": "4"}, REPLY]}, "without its call"),
         ({"messages": [{"role": "system", "content": "Add."}, REPLY]}, "no message of the user"),
+        ({"messages": [USER, REPLY | {"weight": 0}]}, "marked for training"),
+        ({"messages": [USER, calling("{'x': 1}")]}, "not a JSON object"),
+        ({"messages": [USER, REPLY | {"role": "critic"}, REPLY]}, "message 2"),
+        ({"messages": [USER, REPLY | {"content": [{"type": "refusal"}]}]}, "'refusal'"),
+        ({"messages": [USER | {"content": "<audio>"}, REPLY], "audios": ["a.wav"]}, "audios"),
     ],
 )
-def test_a_bad_row_is_named_with_its_fault(columns, cause):
-    with pytest.raises(ConfigError, match=cause) as error:
+def test_a_bad_row_is_refused_with_its_cause(columns, cause):
+    with pytest.raises(ConfigError, match=cause):
         read(columns)
-    assert "line 7" in str(error.value)
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        [{"city": "Oslo"}, {"city": "Rome"}],
+        ["Oslo", "Rome"],
+        [{"from": "Oslo", "to": "Rome"}],
+        [{"from": "Oslo", "value": "12"}],
+        {"role": "assistant", "name": "Ada"},
+        {"role": "user", "content": "Hi"},
+        [],
+        {},
+    ],
+)
+@pytest.mark.parametrize("column", ["completion", "output", "answer"])
+def test_a_json_reply_is_trained_whole_whatever_its_keys_are(reply, column):
+    for cell in (reply, json.dumps(reply)):
+        assert read({"question": "Go.", column: cell}, grader="").completion[0]["content"] == json.dumps(reply)
+
+
+def test_only_a_graders_list_of_right_answers_is_cut_and_that_is_said():
+    row = {"question": "Go.", "answer": ["Oslo", "Rome"]}
+    assert read(row).completion[0]["content"] == "Oslo" and "the first is trained" in remarks_on(row)
+    assert read(row, grader="json").completion[0]["content"] == '["Oslo", "Rome"]'
+    assert read({"question": "Go.", "completion": row["answer"]}).completion[0]["content"] == '["Oslo", "Rome"]'
+
+
+def test_the_column_that_the_task_names_as_its_answer_has_the_reply():
+    assert read({"question": "2+2?", "sql": "4", "label": "easy"}, answer="sql") == Demonstration([USER], [REPLY])
+
+
+@pytest.mark.parametrize("column", ["reasoning", "Complex_CoT", "rationale"])
+def test_reasoning_beside_an_answer_is_its_thought_and_other_columns_are_named(column):
+    row = row_of({"id": 1, "question": "2+2?", column: "Hm.", "answer": "4", "source": "school", "notes": ""})
+    assert row.read().completion == [REPLY | {"reasoning_content": "Hm."}] and row.unused_columns == ["source"]
+    row = row_of({"question": "2+2?", column: "Hm.", "completion": "4", "answer": 4})
+    assert row.read().completion == [REPLY] and row.unused_columns == [column]
+
+
+def test_a_null_argument_stays_unless_a_table_may_have_added_it():
+    given = {"x": 1, "y": None}
+    assert arguments_of({"messages": [USER, calling(given)]}) == given
+    padded = USER | {"tool_calls": None}
+    assert arguments_of({"messages": [padded, calling(json.dumps(given))]}) == given
+    row = {"messages": [padded, calling(given)]}
+    assert arguments_of(row) == {"x": 1} and "null arguments" in remarks_on(row)
+    schema = {"name": "f", "parameters": {"properties": {"y": {"type": ["string", "null"]}}}}
+    assert arguments_of(row | {"tools": [schema]}) == given
+
+
+def test_arguments_that_were_encoded_twice_are_an_object():
+    assert arguments_of({"messages": [USER, calling(json.dumps(json.dumps({"x": 1})))]}) == {"x": 1}
+
+
+@pytest.mark.parametrize(
+    "mark",
+    [
+        {"weight": 0},
+        {"loss": False},
+        {"loss_scale": 0.0},
+        {"loss_weight": 0.0},
+        {"train": "False"},
+        {"training": False},
+        {"train_detail": [{"begin_offset": 0, "end_offset": 0, "train": False}]},
+    ],
+)
+def test_a_mark_holds_for_its_own_turn_alone(mark):
+    chat = [USER, REPLY, USER, REPLY | mark, USER, REPLY, USER, REPLY | mark]
+    assert read({"messages": chat}).completion == [REPLY, USER, REPLY | {"untrained": True}, USER, REPLY]
+
+
+@pytest.mark.parametrize(
+    ("reply", "remark"),
+    [
+        (REPLY | {"weight": 0.5}, "another weight"),
+        (REPLY | {"rating": 1}, "'rating'"),
+        (REPLY | {"content": [{"text": "5, no:", "train": False}, {"text": " 4"}]}, "only a part"),
+        (
+            REPLY | {"content": "5, 4", "train_detail": [{"begin_offset": 3, "end_offset": 3, "train": True}]},
+            "only a part",
+        ),
+    ],
+)
+def test_what_a_message_loses_is_named(reply, remark):
+    row = {"messages": [USER, reply, USER, REPLY]}
+    assert remark in remarks_on(row) and len(read(row).completion) == (1 if "part" in remark else 3)
+
+
+@pytest.mark.parametrize(
+    ("columns", "is_bad"),
+    [
+        ({"messages": [USER, REPLY], "label": False}, True),
+        ({"messages": [USER, REPLY], "label": True}, False),
+        ({"instruction": "2+2?", "output": "5", "kto_tag": False}, True),
+        ({"messages": [USER, REPLY | {"content": "False."}], "label": False}, False),
+        ({"question": "Is 2 odd?", "label": False}, False),
+    ],
+)
+def test_a_label_rejects_a_row_unless_it_is_the_answer(columns, is_bad):
+    assert row_of(columns).is_marked_bad == is_bad
+
+
+def test_the_arguments_of_a_call_are_no_nested_rows():
+    row = {"conversations": [USER, calling({"query": "fjord"})]}
+    assert rows_within(row, TaskColumns("{question}")) == [row]
+
+
+def test_each_question_of_a_chat_gets_the_template_unless_an_environment_asks_it():
+    row = {"messages": [USER, REPLY, USER, REPLY]}
+    assert read(row, "Solve {question}").completion[1]["content"] == "Solve 2+2?"
+    assert read(row, "Solve {question}", has_turns=True).completion[1] == USER

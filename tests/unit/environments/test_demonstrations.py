@@ -4,10 +4,10 @@ import json
 
 import msgspec
 import pytest
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from p2prl.data.demonstration_rows import read_demonstration
+from p2prl.data.demonstration_rows import DemonstrationRow, TaskColumns
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.demonstrations import IS_TEST_PROMPT
 from p2prl.environments.messages import DemonstrationRules
@@ -22,7 +22,7 @@ from tests.families import CHAT, write_tokenizer
 from tests.tools import tool_client
 from tests.trl_episodes import write_family
 
-RULES = DemonstrationRules(max_new_tokens=400, context=4000)
+RULES = DemonstrationRules(max_new_tokens=400, context=4000, with_texts=True)
 TOOL = '''
 def define(word: str) -> str:
     """Explain a word.
@@ -41,6 +41,14 @@ XML = "<tool_call>\n<function=define>\n<parameter=word>\nfjord\n</parameter>\n</
 THOUGHT = "<think>\nHm.\n</think>\n\n"
 
 
+def line_of(columns):
+    return msgspec.json.encode(DemonstrationRow(columns, TaskColumns()).read())
+
+
+def chat_of(*texts):
+    return [{"role": ("user", "assistant")[number % 2], "content": text} for number, text in enumerate(texts)]
+
+
 class Questions:
     name = "questions"
     version = ""
@@ -54,6 +62,17 @@ class Questions:
         return self._sides[index >= HELD_OUT_FROM][index % HELD_OUT_FROM]
 
 
+class Chats(Questions):
+    """Its prompts are pairs of a system message and a question."""
+
+    def prompt(self, index):
+        return super().prompt(index)[-1]
+
+    def messages(self, index):
+        system, question = self._sides[0][index] if index < HELD_OUT_FROM else ("", "Secret?")
+        return [{"role": "system", "content": system}] * bool(system) + chat_of(question)
+
+
 class Encoding:
     def __init__(self, folder, environment=None, options=None, max_turns=1, preamble=()):
         self.tokenizer = FolderTokenizer(folder, options)
@@ -63,7 +82,7 @@ class Encoding:
         )  # fmt: skip
 
     def row(self, columns, **rules):
-        line = msgspec.json.encode(read_demonstration(columns, "", "the row"))
+        line = line_of(columns)
         (encoded,) = self.scorer.demonstrations.encode_all([line], msgspec.structs.replace(RULES, **rules))
         return encoded
 
@@ -111,7 +130,7 @@ async def test_it_has_the_tokens_of_a_scripted_episode(tmp_path, family, end, th
         ]
         rules = msgspec.structs.replace(RULES, has_tools=True, tools_json=episodes.opening.tools_json)
         as_sampled = [chat[0], *episodes.messages[0]]  # This is what a teacher writes.
-        lines = [msgspec.json.encode(read_demonstration({"messages": each}, "", "row")) for each in (chat, as_sampled)]
+        lines = [line_of({"messages": each}) for each in (chat, as_sampled)]
         for encoded in client._scorer.demonstrations.encode_all(lines, rules):
             assert encoded.episode.prompt_ids == episodes.transcript.prompt.token_ids
             decoded = [
@@ -186,13 +205,81 @@ def test_sentencepiece_adds_no_space_of_its_own(tmp_path):
     assert [letters[token] for token in part] == ["Y", "e", "s", "<end>"]
 
 
-def test_a_chat_of_several_turns_trains_those_that_the_recipe_has(plain):
-    turns = zip(("user", "assistant") * 2, ("Go.", "Where?", "Home.", "Yes."), strict=True)
-    row = {"messages": [{"role": role, "content": text} for role, text in turns]}
-    decode = Encoding(plain).tokenizer.decode_verbatim
-    assert [*map(decode, Encoding(plain).row(row).episode.parts)] == ["Yes.<end>"]
-    parts = Encoding(plain, max_turns=2).row(row).episode.parts
-    assert [*map(decode, parts)] == ["Where?<end>", "user: Home.<end>assistant: ", "Yes.<end>"]
+@pytest.mark.parametrize("max_turns", [1, 2])
+def test_every_reply_of_a_chat_is_trained(plain, max_turns):
+    encoded = Encoding(plain, max_turns=max_turns).row({"messages": chat_of("Go.", "Where?", "Home.", "Yes.")})
+    assert encoded.texts[1:] == ("Where?<end>", "user: Home.<end>assistant: ", "Yes.<end>")
+
+
+def test_a_marked_reply_between_two_others_is_seen_and_not_trained(plain):
+    chat = chat_of("Go.", "Where?", "Home.", "No.", "Please.", "Yes.")
+    chat[3]["weight"] = 0
+    given = "user: Home.<end>assistant: No.<end>user: Please.<end>assistant: "
+    assert Encoding(plain).row({"messages": chat}).texts[1:] == ("Where?<end>", given, "Yes.<end>")
+
+
+def test_an_early_reply_that_is_too_long_costs_a_task_of_one_turn_only_that_reply(plain):
+    row = {"messages": chat_of("Go.", "Where to, exactly?", "Home.", "Why?", "Rest.", "Yes.")}
+    encoded = Encoding(plain).row(row, max_new_tokens=8)
+    assert encoded.texts[1::2] == ("Why?<end>", "Yes.<end>") and "max_new_tokens" in encoded.doubts[0]
+    assert "max_new_tokens" in Encoding(plain, max_turns=3).row(row, max_new_tokens=8).fault
+
+
+def test_a_template_that_trims_does_not_take_the_indentation(tmp_path):
+    write_tokenizer(tmp_path, CHAT.replace("each.content", "each.content | trim"))
+    body = "    total = sum(items)\n    return total\n"
+    assert Encoding(tmp_path).trained(body) == f"{body}<end>"
+    assert Encoding(tmp_path).trained(THOUGHT + body) == f"{THOUGHT}{body}<end>"
+
+
+def test_a_reply_that_the_tokenizer_would_change_is_named(plain):
+    backend = Tokenizer.from_file(str(plain / "tokenizer.json"))
+    backend.normalizer = normalizers.Sequence([normalizers.NFKC(), normalizers.Replace("\t", " ")])
+    backend.save(str(plain / "tokenizer.json"))
+    encoding = Encoding(plain)
+    assert "tokenizer can't write" in encoding.trained("x\u00b2")
+    assert "tokenizer changes" in encoding.row({"prompt": "Go.", "completion": "a\tb"}).doubts[0]
+    assert not encoding.row({"prompt": "Go.", "completion": "Cafe\u0301"}).doubts
+
+
+def test_thoughts_that_a_switch_removes_are_named(tmp_path):
+    write_tokenizer(
+        tmp_path, CHAT + "{% if add_generation_prompt and enable_thinking is false %}<think></think>{% endif %}"
+    )
+    encoded = Encoding(tmp_path, options={"enable_thinking": False}).row(
+        {"prompt": "Go.", "completion": f"{THOUGHT}  9"}
+    )
+    assert encoded.texts[1] == "  9<end>" and "enable_thinking=true" in encoded.doubts[0]
+
+
+@pytest.mark.parametrize(
+    ("tasks", "own", "seen", "doubt"),
+    [
+        (["SQL."] * 20, "Help.", "SQL.", "in place of their own"),
+        (["SQL."] * 20, "", "SQL.", ""),
+        (["SQL."] * 19 + ["Other."], "Other.", "Other.", ""),
+        (["SQL."] * 19 + ["Other."], "", "Other.", ""),
+        (["SQL.", "Other."], "", "", "have no system message"),
+        (["SQL.", "Other."], "Third.", "Third.", ""),
+        ([""], "Help.", "Help.", "the task has none"),
+    ],
+)
+def test_the_system_message_is_the_workers_or_the_difference_is_named(plain, tasks, own, seen, doubt):
+    environment = Chats([(system, f"Task {number}.") for number, system in enumerate(tasks)])
+    encoded = Encoding(plain, environment).row({"prompt": "Task 19.", "completion": "Yes.", "system": own})
+    assert encoded.texts[0] == f"system: {seen}<end>" * bool(seen) + "user: Task 19.<end>assistant: "
+    assert doubt in "".join(encoded.doubts) and bool(doubt) == bool(encoded.doubts)
+
+
+def test_a_prompt_gets_the_chat_template_exactly_once(plain):
+    formatted = "user: Go.<end>assistant: "
+    encoded = Encoding(plain).row({"prompt": formatted, "completion": "Yes."})
+    assert encoded.texts == (formatted, "Yes.<end>") and "chat template already" in encoded.doubts[0]
+    assert "twice" in Encoding(plain).row({"prompt": formatted, "completion": "Yes.", "system": "Hi."}).fault
+    assert Encoding(plain).trained("Yes.", "user: Secret?<end>assistant: ") == IS_TEST_PROMPT
+    assert "another model" in Encoding(plain).row({"prompt": "[INST] Go. [/INST]", "completion": "Yes."}).doubts[0]
+    exact = Encoding(plain, Questions(training=[formatted]), options={EXACT_TEXT: True})
+    assert exact.row({"prompt": "Go.", "completion": "Yes."}).texts[0] == formatted
 
 
 def test_prompts_of_any_test_set_are_left_out_however_they_are_written(plain):
@@ -226,4 +313,4 @@ def test_a_call_that_would_fail_is_pointed_out(plain, name, arguments, doubt):
     reply = {"role": "assistant", "content": "", "tool_calls": [{"function": {"name": name, "arguments": arguments}}]}
     tools = json.dumps([{"type": "function", "function": schema}])
     encoded = Encoding(plain).row({"prompt": "Go.", "completion": [reply]}, has_tools=True, tools_json=tools)
-    assert encoded.episode and doubt in encoded.doubt and bool(doubt) == bool(encoded.doubt)
+    assert encoded.episode and doubt in "".join(encoded.doubts) and bool(doubt) == bool(encoded.doubts)

@@ -92,6 +92,16 @@ def test_unused_columns_of_any_row_are_named_with_a_template_that_works(load):
     assert load(nested, template="{info.ask}").unused_columns == ("info.passage",)
 
 
+def test_no_advised_template_has_the_answer(load):
+    rows = answers(5, 6, body="Ann has 7 pens.", sql="select count(*) from pens where owner = 'Ann'")
+    rows = [row | {"remark": f"If you count them all, you get {row['answer']}."} for row in rows]
+    assert "{body}" in load(rows).notes[0]
+    with pytest.raises(ConfigError, match="template={nl}"):
+        load([{"nl": "Pens?", "sql": rows[0]["sql"]}])
+    with pytest.raises(ConfigError, match="template={COLUMN}"):
+        load([{"english": "Pens?", "french": "Des stylos ?"}])
+
+
 def test_a_column_whose_text_is_in_the_prompt_is_not_proposed_for_it(load):
     environment = load([{"question": "Ann has 7 pens. How many?", "answer": "7", "body": "Ann has 7 pens."}])
     assert "body" in environment.notes[0] and "template" not in environment.notes[0]
