@@ -105,7 +105,7 @@ class TurnEncoder:
                 return EncodedTurn(token_ids, end)
             if self._has_calls_of(message, token_ids if end is None else [*token_ids, end], before, tools):
                 return EncodedTurn(token_ids, end, self._changes(reply, text, text_after(tokenizer, before, token_ids)))
-        raise UnusableTurn("have a call that this model's format can't express; simplify its name and arguments")
+        raise UnusableTurn("have calls that this model's format can't express; make one simple call a turn")
 
     def _switch_advice(self, words: str, value: str) -> str:
         switch = self._tokenizer.template.thinking_switch if self._tokenizer.template else ""
