@@ -104,8 +104,11 @@ def _turns(item: Any, where: str, remarks: list[str]) -> Iterator[Turn]:
     if not role or not all(isinstance(part, dict) for part in parts):
         raise _no_message(where)
     found: dict[str, list[Any]] = {"text": [], THOUGHT: thoughts, _CALL: calls, "tool": []}
+    num_beside = len(calls)
     for part in parts:
         kind, value = _part(part, where)
+        if kind == "text" and value.strip() and len(calls) > num_beside:
+            remarks.append("have text after a call, which is moved before it")
         found[kind].append(value)
     known = (*_KNOWN_KEYS, "name") if role == "tool" else _KNOWN_KEYS
     unknown = (key for key, value in message.items() if key not in known and not is_empty(value))

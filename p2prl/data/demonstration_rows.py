@@ -65,9 +65,9 @@ class DemonstrationRow:
     @property
     def unused_columns(self) -> list[str]:
         """The columns with a value that neither the demonstration nor, as its reference, the task takes."""
-        reference = self._task.answer or first_column(self._columns, ANSWERS)
-        is_bare = self.reply_column or folded(reference) not in (*REPLIES, *SOLUTIONS)
-        used = {folded(name).partition(".")[0] for name in (*self._used, reference if is_bare else "")}
+        bare = (name for name in ANSWERS if name not in (*REPLIES, *SOLUTIONS, *LABELS))
+        reference = self._task.answer or first_column(self._columns, bare)
+        used = {folded(name).partition(".")[0] for name in (*self._used, reference)}
         return [name for name, value in self._columns.items() if folded(name) not in used and not is_empty(value)]
 
     @property

@@ -37,13 +37,14 @@ class Demonstration(msgspec.Struct, frozen=True, omit_defaults=True):
         """Move the turns before this one of the completion into the prompt."""
         return Demonstration([*self.prompt, *self.completion[:number]], self.completion[number:], self.tools)
 
-    def as_one_turn(self) -> "Demonstration":
-        """Move all but the last turn into the prompt."""
-        return self.from_turn(-1)
-
     @property
     def trained_turns(self) -> list[int]:
         return trained_turns(self.completion)
+
+    @property
+    def tasks(self) -> list[str]:
+        """The `task_of` what precedes each trained reply."""
+        return [task_of(self.from_turn(number).prompt) for number in self.trained_turns]
 
 
 def trained_turns(turns: Sequence[Turn]) -> list[int]:

@@ -129,12 +129,13 @@ class DemonstrationEncoder:
         stops = StopStrings(rules.stop, self._tokenizer.decode, self._tokenizer.stop_ids)
         for line in lines:
             given = msgspec.json.decode(line, type=Demonstration)
-            task = task_of((given.as_one_turn() if self._turns.max_turns == 1 else given).prompt)
+            tasks = given.tasks
+            task = tasks[-1 if self._turns.max_turns == 1 else 0]
             questions = [task_of([turn]) for turn in (*given.prompt, *given.completion) if turn["role"] == "user"]
             may_quote = rules.rewrites_prompts or self._has_chat_template(given.prompt[-1]["content"])
             words = f" {task} {_TAG.sub(' ', task)} " if may_quote else ""
             is_quoted = may_quote and any(each in words for each in quotable)
-            if is_quoted or not held_out.isdisjoint((task, task_of(given.prompt), *questions)):
+            if is_quoted or not held_out.isdisjoint((*tasks, *questions)):
                 yield EncodedDemonstration(fault=IS_TEST_PROMPT)
                 continue
             try:

@@ -78,9 +78,7 @@ def demonstrated_tasks(home: Home, recipe: Recipe) -> frozenset[str]:
     if not recipe.warm_start.hash or not find_file(recipe.warm_start.hash, home.data_folders(recipe.swarm_id)):
         return frozenset()
     rows = read_file(recipe.warm_start.hash, home.data_folders(recipe.swarm_id))
-    return frozenset(task_of(each.prompt) for row in rows for each in (row, row.as_one_turn())) - held_out_tasks(
-        home, recipe
-    )
+    return frozenset(task for row in rows for task in row.tasks) - held_out_tasks(home, recipe)
 
 
 def held_out_tasks(home: Home, recipe: Recipe) -> set[str]:

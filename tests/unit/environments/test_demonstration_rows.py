@@ -165,6 +165,11 @@ def test_reasoning_beside_an_answer_is_its_thought_and_other_columns_are_named(c
     assert row.read().completion == [REPLY] and row.unused_columns == [column]
 
 
+def test_a_label_that_is_not_understood_is_named():
+    row = row_of({"messages": [USER, REPLY], "label": "bad"})
+    assert row.read().completion == [REPLY] and row.unused_columns == ["label"]
+
+
 def test_a_null_argument_stays_unless_a_table_may_have_added_it():
     given = {"x": 1, "y": None}
     assert arguments_of({"messages": [USER, calling(given)]}) == given
@@ -202,6 +207,7 @@ def test_a_mark_holds_for_its_own_turn_alone(mark):
     [
         (REPLY | {"weight": 0.5}, "another weight"),
         (REPLY | {"rating": 1}, "'rating'"),
+        (REPLY | {"content": [{"type": "tool_use", "name": "f", "input": {}}, {"text": "4"}]}, "after a call"),
         (REPLY | {"content": [{"text": "5, no:", "train": False}, {"text": " 4"}]}, "only a part"),
         (
             REPLY | {"content": "5, 4", "train_detail": [{"begin_offset": 3, "end_offset": 3, "train": True}]},
