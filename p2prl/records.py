@@ -477,7 +477,7 @@ class StepInput(msgspec.Struct, frozen=True):
     fresh_ess: dict[str, FreshEss] = {}  # the parent's statistics for that, by engine precision
     chances: dict[Hash, float] = {}  # sampling probability of each group's prompt, relative to uniform
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
-    steered_rate: float = 0.0  # the parent's STEERED_RATE; 0.0: it has none
+    automatic_rate: float = 0.0  # the parent's; 0.0: it has none
     rate_share: float = 1.0  # Recoveries from collapses have left this share of the learning rate.
     # This is of the whole step before screening, from 0 to 1. None means of `groups`. 0 prevents exploring.
     mean_reward: float | None = None

@@ -25,7 +25,9 @@ VARYING_FUNCTIONS = "varying_functions"  # bit N is set if the recipe's reward f
 # These two have the same bits, and state a `RewardLevels`.
 ABSOLUTE_FUNCTIONS = "absolute_functions"
 COMPARING_FUNCTIONS = "comparing_functions"
-STEERED_RATE = "steered_lr"  # a metric in swarms with `max_step_kl`: the learning rate before all factors
+AUTOMATIC_RATE = (
+    "automatic_lr"  # This is the state of `trainer/automatic_rate.py`, which is the rate before all factors.
+)
 # A reward that lies more than this many widths outside the range is an outlier, and is clipped there.
 REWARD_REACH = 2.0
 # Only a version that undoes a collapse has this metric, which is the step whose weights it took.
@@ -35,6 +37,7 @@ OVERSIZED_GROUPS = "oversized_groups"
 DEMONSTRATIONS = "demonstrations"  # Only a warm start has this metric, which counts the rows that it was trained on.
 MAX_FUTILE_RECOVERIES = 3
 MAX_HALVINGS = 10
+MAX_PUBLIC_RECOVERIES = 3  # No more count in a public swarm, so that no leader can stall those who follow it.
 
 
 class Episode(msgspec.Struct, frozen=True, array_like=True):
@@ -112,7 +115,7 @@ _CONTROL_METRICS = frozenset(
     {
         *("wall_s", "wait_s", "queue_s", "tokens", "skipped", "bottleneck", "allowance", "new_allowance"),
         *(REWARD_LOW, REWARD_HIGH, "reward_range_provisional", "reward_min_width"),
-        *(STEERED_RATE, RESTORED_STEP, *RECOVERY_METRICS, ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS, OVERSIZED_GROUPS),
+        *(AUTOMATIC_RATE, RESTORED_STEP, *RECOVERY_METRICS, ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS, OVERSIZED_GROUPS),
     }
 )
 _CONTROL_PREFIXES = ("ration_", "eval_")

@@ -7,7 +7,7 @@ import torch
 
 from p2prl.recipe import Recipe
 from p2prl.records import Version
-from p2prl.step_records import StepInput
+from p2prl.step_records import AUTOMATIC_RATE, StepInput
 from p2prl.trainer.collate import collate
 from p2prl.trainer.metrics import PartialGradient, merge
 from p2prl.trainer.model.lm_head import Tokens
@@ -25,6 +25,7 @@ class Learner:
     recipe: Recipe
     on_policy_ess: float = 0.0  # measured by the first step, whose groups are fresh in every run
     num_skipped: int = 0
+    automatic_rate: float = 0.0
 
     @property
     def version(self) -> Version:
@@ -32,7 +33,8 @@ class Learner:
 
     def train(self, step: StepInput) -> tuple[Step, PartialGradient]:
         part = merge([compute_gradient(self.policy, collate(step, self.recipe.learner.max_age), self.recipe)])
-        made = apply_gradient(self.policy, part, self.recipe, step.on_policy_ess, step.steered_rate, step.rate_share)
+        made = apply_gradient(self.policy, part, self.recipe, step.on_policy_ess, self.automatic_rate, step.rate_share)
+        self.automatic_rate = made.metrics.get(AUTOMATIC_RATE, 0.0)
         self.on_policy_ess = made.on_policy_ess
         self.num_skipped += bool(made.skipped)
         return made, part

@@ -24,6 +24,7 @@ from p2prl.groups import rewards
 from p2prl.learner.committee.leader import unit_of
 from p2prl.learner.demonstrations import encode_demonstrations
 from p2prl.learner.warm_start import imitation_requests
+from p2prl.learning_signal import exploring_pays
 from p2prl.node.startup.base_model import prepare_base
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, greedy, standalone_rollouts
 from p2prl.planning.machine import usual_gradient_bytes
@@ -33,7 +34,7 @@ from p2prl.rollout.group_sampler import Origin, Sampler, make_group, next_batch
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.memory_files import MemoryFiles
-from p2prl.step_records import STEERED_RATE, DeltaBase, PartFile, StepInput
+from p2prl.step_records import AUTOMATIC_RATE, DeltaBase, PartFile, StepInput
 from p2prl.trainer import protocol
 from p2prl.trust.audits import log_likelihood_ratio
 from p2prl.versions.deltas import delta
@@ -108,7 +109,7 @@ class Lockstep:
         while self._old:
             self._free(self._old.pop())
         self._scale = {}  # the metrics that state the reward range
-        self._steered_rate = 0.0
+        self._automatic_rate = 0.0
         self._trained = recipe
         checkpoints = str(self._folder / "checkpoints")
         self._setup = protocol.Setup(
@@ -173,7 +174,7 @@ class Lockstep:
             self._scale = rewards.range_metrics(self._scale, groups, is_steady=self._trained.learner.steady)
         reward_range = rewards.range_in(self._scale)
         step = replace(self._step_of(groups), reward_range=rewards.nonzero_range(reward_range))
-        step = replace(step, mean_reward=rewards.mean_share(groups, step.reward_range))
+        step = replace(step, mean_reward=_mean_reward(groups, step.reward_range))
         self.unit_costs = {}
         if units:
             step = await self._sum_gradients(step, units, leader)
@@ -193,7 +194,7 @@ class Lockstep:
                 self.published_bytes = written.contents[0].content_bytes
                 report.metrics.update(written.metrics)
                 self._delta = path_of(self._folder / "blobs", written.contents[0].content_hash)
-        self._steered_rate = report.metrics.get(STEERED_RATE, 0.0)
+        self._automatic_rate = report.metrics.get(AUTOMATIC_RATE, 0.0)
         self.head = DeltaBase(report.version, report.path)
         self._old.append(parent)
         if len(self._old) > self._num_old:
@@ -247,7 +248,7 @@ class Lockstep:
     def planned_step(self, groups):
         """Return a step on these groups as a leader sees it before the training, for `gives_gradient` and `work_of`."""
         reward_range = rewards.nonzero_range(rewards.range_in(self._scale))
-        mean_reward = rewards.mean_share(groups, reward_range)
+        mean_reward = _mean_reward(groups, reward_range)
         return StepInput(
             tuple(groups), (), (), self.head.version, 1, 1.0, reward_range=reward_range, mean_reward=mean_reward
         )
@@ -261,7 +262,7 @@ class Lockstep:
             parent=parent,
             term=1,
             on_policy_ess=1.0,  # a node measures this in its first few steps only; it is 1 in float32
-            steered_rate=self._steered_rate,
+            automatic_rate=self._automatic_rate,
         )
 
     def _free(self, state):
@@ -306,7 +307,7 @@ class Lockstep:
         await self._trainer.request(protocol.Checkpoint, timeout_s=TIMEOUT_S)
         shutil.move(self._folder / "checkpoints", folder)
         shutil.copyfile(self.head.path, folder / "weights")
-        carried = self._scale | {STEERED_RATE: self._steered_rate}
+        carried = self._scale | {AUTOMATIC_RATE: self._automatic_rate}
         (folder / "head").write_bytes(msgspec.json.encode((self.head.version, carried)))
 
     async def restore(self, folder):
@@ -314,7 +315,7 @@ class Lockstep:
         version, self._scale = msgspec.json.decode(
             (folder / "head").read_bytes(), type=tuple[Version, dict[str, float]]
         )
-        self._steered_rate = self._scale.pop(STEERED_RATE, 0.0)
+        self._automatic_rate = self._scale.pop(AUTOMATIC_RATE, 0.0)
         shutil.copytree(folder / "checkpoints", self._folder / "checkpoints", dirs_exist_ok=True)
         path = str(shutil.copyfile(folder / "weights", self._folder / "restored"))
         await self._trainer.request(lambda number: protocol.Follow(number, path, version), timeout_s=TIMEOUT_S)
@@ -335,3 +336,8 @@ class Lockstep:
         before = cpu_seconds()
         yield
         self.cpu_s[name] += cpu_seconds() - before
+
+
+def _mean_reward(groups, reward_range):
+    """As with a leader, a mean of 0 keeps a step from exploring."""
+    return rewards.mean_share(groups, reward_range) if exploring_pays(groups) else 0.0

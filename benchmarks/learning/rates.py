@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any
 
 import click
@@ -52,8 +52,8 @@ def rates(
 ) -> None:
     """Compare each RECIPE with fixed learning rates, by the mean held-out gain over a run.
 
-    Fixed rates have no warm-up, brake or factor for small batches. Their grid grows until the first seed's best rate is not
-    at its edge. Saved runs are recognised by the recipe's name, model and training settings, so start a new file after a
+    The grid of fixed rates begins around the recipe's median rate, and grows until the first seed's best rate is not at its
+    edge. Saved runs are recognised by the recipe's name, model and training settings, so start a new file after a
     change of the data or the trainer.
     """
     schedule(staleness, seed=0, num_steps=1, num_groups=1)  # finds a typing error before hours of training
@@ -74,7 +74,7 @@ def rates(
                 raise ConfigError(f"{raw} has runs of {recipe.name} with another --every; give theirs, or a new file")
             return found
 
-        runs = search(recipe.learner.learning_rate, seeds, steps, runs_of)
+        runs = search(seeds, steps, runs_of)
         if not runs:
             raise ConfigError(f"{raw} has no such run of {recipe.name}; leave out --finished")
         return runs
@@ -95,16 +95,19 @@ def mean_gain(run: Run, num_steps: int) -> float:
     return fmean(reward for step, reward in run.held_out.items() if 0 < step <= num_steps) - run.held_out[0]
 
 
-def search(own_rate: float, num_seeds: int, num_steps: int, runs_of: Callable[[str, int], list[Run]]) -> Runs:
+def search(num_seeds: int, num_steps: int, runs_of: Callable[[str, int], list[Run]]) -> Runs:
     """Return the runs of the recipe and of a grid around its rate. `runs_of` takes an arm and its number of seeds."""
+    runs = {DEFAULT: runs_of(DEFAULT, num_seeds)}
+    if not runs[DEFAULT]:
+        return {}
+    own_rate = median(rate for rate in runs[DEFAULT][0].metrics["lr"][:num_steps] if rate)
 
     def rate(power: int) -> str:
         return f"{own_rate * SPACING**power:.2g}"
 
-    runs = {DEFAULT: runs_of(DEFAULT, num_seeds)}
     grid: dict[int, list[Run]] = {}
     best = 0
-    missing = {-1, 0}  # a recipe's own rate is the highest that it applies
+    missing = {-1, 0, 1}
     while missing and len(grid) < MAX_RATES:
         grid |= {power: runs_of(rate(power), 1) for power in sorted(missing)}
         gains = {power: mean_gain(found[0], num_steps) for power, found in grid.items() if found}

@@ -33,7 +33,7 @@ PLAIN_WORDS = {  # for the labels of a plot
     r"^alone": "1 machine",
     r"committee=1\b": "no shared training",
     r"groups_per_step=(\d+)": r"\1 groups a step",
-    r"learning_rate=([^,]+), max_step_kl=0(?!\.)": r"a fixed learning rate of \1",
+    r"learning_rate=([\d.e-]+)": r"a fixed learning rate of \1",
 }
 
 
@@ -130,8 +130,7 @@ def speed_up(
     """Train RECIPE on one machine, with TRL, and with equal machines as workers, and compare the times to one reward.
 
     All work is real, and time is virtual: each machine has one core, and work takes its measured CPU time. Saved runs are
-    recognised by the recipe's name, the arm and the seed; the newest counts. An arm changes only the keys that it names,
-    so a fixed rate also needs learner.max_step_kl=0. A machine alone has no surplus.
+    recognised by the recipe's name, the arm and the seed; the newest counts. A machine alone has no surplus.
 
     Steps and seconds count from the recipe's warm start, if it has one. The seed chooses the order of its demonstrations.
     """

@@ -24,7 +24,6 @@ METRICS = (
     "completion_length",
     "age_mean",
     "lr",
-    "step_kl",
     "groups",
     "supply",
     "batch",

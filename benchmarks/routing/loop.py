@@ -23,11 +23,11 @@ from benchmarks.routing.classifier import Classifier
 from configs.examples.routing import right_topic
 from p2prl.objectives.batch import Batch
 from p2prl.recipe import Recipe
-from p2prl.trainer import steering
-from p2prl.trainer.divergence import NUM_PROBES, PROBE_SHARE
+from p2prl.trainer.automatic_rate import Evidence, next_rate
 from p2prl.trainer.metrics import PartialGradient, step_size_ess, with_ess
 from p2prl.trainer.model.policy import MIN_REMEMBERED_STEPS
 from p2prl.trainer.objective_options import recipe_objective
+from p2prl.trainer.step import signal_of
 from p2prl.trainer.step_size import BatchFacts, gradient_factor, step_size
 
 Row = dict[str, str]
@@ -90,27 +90,25 @@ class Loop:
         )
         self._waiting: deque[Rollouts] = deque()
         self._mean_square_norm = 0.0
-        self._allowed = recipe.learner.learning_rate
-        self._probes: deque[Sequence[Row]] = deque(maxlen=NUM_PROBES)
-        self._probed: Tensor | None = None
-        self._summed_rate = 0.0
+        self._automatic_rate = 0.0
 
     def step(self, step: int) -> dict[str, float]:
         """Train the version `step` further. The accuracies are those of its prompts before the update."""
         rollouts, all_logp = self._next_rollouts(step)
-        if self._recipe.learner.has_brake and step % steering.WINDOW == 0:
-            self._brake(rollouts.rows)
-        facts = self.backward(rollouts, all_logp, step)
-        rate = step_size(self._recipe, self._allowed, facts, step).rate
-        self._clip(step)
-        self._adam.param_groups[0]["lr"] = rate
-        self._adam.step()
+        facts, signal = self.backward(rollouts, all_logp, step)
+        rate = 0.0
+        if gradient_l1 := sum(weight.grad.abs().sum().item() for weight in self.classifier.weights):
+            base = self._base_rate(Evidence(signal, gradient_l1, mean_length=1.0), step)
+            rate = self._adam.param_groups[0]["lr"] = step_size(self._recipe, base, facts, step).rate
+            self._clip(step)
+            self._adam.step()
         self._adam.zero_grad()
-        self._summed_rate += rate
+        entropy = -(all_logp.exp() * all_logp).sum(1).mean().item()
         greedy, sampled = self._accuracies(rollouts.rows, all_logp.detach()).mean(0).tolist()
-        return {"greedy": greedy, "sampled": sampled, "entropy": facts.entropy / rollouts.tokens.numel(), "lr": rate}
+        return {"greedy": greedy, "sampled": sampled, "entropy": entropy, "lr": rate}
 
-    def backward(self, rollouts: Rollouts, all_logp: Tensor, step: int) -> BatchFacts:
+    def backward(self, rollouts: Rollouts, all_logp: Tensor, step: int) -> tuple[BatchFacts, float]:
+        """Accumulate the gradient of the mean loss. Also return that loss's signal."""
         num_groups, size = rollouts.tokens.shape
         reward = self._rewards_of(rollouts.rows).gather(1, rollouts.tokens)
         logp = all_logp.gather(1, rollouts.tokens).reshape(-1, 1)
@@ -128,13 +126,19 @@ class Loop:
         loss, _ = self._objective(replace(batch, step=step, score_norm=score_norm), logp)
         bonus = entropy.clamp(max=self._trial.floor) * (reward.amax(1) == 0 if self._trial.failed else 1)
         (loss - self._trial.bonus * bonus.mean()).backward()
-        return BatchFacts(
-            num_groups=num_groups,
-            entropy=size * entropy.sum().item(),
+        facts = BatchFacts(
             unsolved=(reward.amin(1) < 1).float().mean().item(),
             rho=step_size_ess(with_ess(PartialGradient(), batch, logp, self._objective), self._recipe).rho,
             on_policy_ess=1.0,
         )
+        return facts, signal_of(batch, self._recipe) / len(logp)
+
+    def _base_rate(self, evidence: Evidence, step: int) -> float:
+        learner = self._recipe.learner
+        if not learner.has_automatic_rate:
+            return learner.highest_rate
+        self._automatic_rate, applied = next_rate(learner, self._automatic_rate, evidence, step)
+        return applied
 
     @torch.no_grad()
     def score(self, rows: Sequence[Row]) -> Score:
@@ -171,18 +175,6 @@ class Loop:
         factor = gradient_factor(norm, learner.max_grad_norm, usual, learner.relative_grad_norm)
         torch._foreach_mul_(gradients, factor)
         self._mean_square_norm += (1 - decay) * ((factor * norm) ** 2 - self._mean_square_norm)
-
-    @torch.no_grad()
-    def _brake(self, rows: Sequence[Row]) -> None:
-        """Measure the last steps as `trainer/divergence.py` does, and choose the rate."""
-        if self._probed is not None:
-            after = self._logprobs(self._probes[0])
-            divergence = ((after.exp() - self._probed.exp()) * (after - self._probed)).sum(1).mean().item() / 2
-            movement = steering.Movement(divergence, self._summed_rate)
-            self._allowed = steering.choose_rate(self._recipe, self._allowed, movement).rate
-        self._probes.append(rows[: math.ceil(PROBE_SHARE * len(rows))])
-        self._probed = self._logprobs(self._probes[0])
-        self._summed_rate = 0.0
 
     def _accuracies(self, rows: Sequence[Row], all_logp: Tensor) -> Tensor:
         """Return [rows, 2]: the reward of the likeliest token, and the expected reward of a sampled one."""

@@ -21,7 +21,7 @@ from p2prl.records import Group
 
 METRICS = (
     *("reward_mean", "entropy", "completion_length", "age_mean", "lr", "clip_fraction"),
-    *("ess_ratio", "kl", "step_kl"),
+    *("ess_ratio", "kl"),
 )
 LEARNER_KEYS = ("groups_per_step", "learning_rate", "optimiser", "betas", "relative_grad_norm", "training", "versions")
 NUM_SAMPLES = 8  # completions that a run keeps for reading
@@ -64,7 +64,7 @@ def recipe_for(recipe: Recipe, objective: str) -> Recipe:
     elif name in presets.OBJECTIVES:
         keys = {"step_unsolved": True} | presets.OBJECTIVES[name]
     else:
-        return with_objective(recipe, objective, {})
+        return with_objective(recipe, objective, {"warmup_steps": 0} if "learning_rate=" in objective else {})
     keys |= keys.pop("options") | {"relative_grad_norm": recipe.learner.relative_grad_norm}
     spelled_out = [f"{key}={value}".lower() for key, value in keys.items()]
     return with_objective(recipe, ":".join([keys["name"], *spelled_out, *choices]), {})
@@ -77,7 +77,7 @@ def settings_of(recipe: Recipe) -> dict[str, Any]:
         "sampling": recipe.sampling.model_dump(mode="json", exclude_defaults=True),
         "objective": recipe.objective.model_dump(mode="json", exclude_defaults=True),
         "learner": recipe.learner.model_dump(mode="json", include=set(LEARNER_KEYS))
-        | recipe.learner.model_dump(include={"max_step_kl", "warmup_steps"}, exclude_defaults=True)
+        | recipe.learner.model_dump(include={"warmup_steps"}, exclude_defaults=True)
         | recipe.learner.lora.model_dump(include={"rank", "alpha"}, exclude_defaults=True),
     }
 

@@ -162,8 +162,6 @@ def with_objective(recipe: Recipe, text: str, learner: dict[str, Any]) -> Recipe
     """Return the recipe with the objective that `text` names, and with some other keys of [learner]."""
     base = recipe.model_dump(mode="json", by_alias=True)
     objective, choices = sections(text)
-    if (learner | choices).keys() & {"learning_rate", "optimiser"} and base["learner"]["max_step_kl"]:
-        base["learner"] |= {"max_step_kl": 0.0, "warmup_steps": 0}
     changed = {"objective": objective, "learner": base["learner"] | learner | choices}
     try:
         return Recipe.model_validate(base | changed)

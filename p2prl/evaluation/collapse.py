@@ -20,22 +20,27 @@ def deciding_value(recipe: Recipe, score: Score) -> float:
     return (mean_of(score, name or TOTAL) or 0.0) * sign_of(recipe, name)
 
 
-def has_collapsed(recipe: Recipe, first: Score, best: Score, later: Sequence[Score]) -> bool:
-    """Whether all `later` scores have clearly lost half of the gain from the run's `first` score to `best`.
+def loss_of_collapse(recipe: Recipe, first: Score, best: Score, later: Sequence[Score]) -> float:
+    """Return the least loss that is a collapse: half of the gain from the run's `first` score to `best`.
 
     A run without a clear gain must lose a quarter of its `_height` instead, so that a dip in its first steps does not count.
     """
-    peak = deciding_value(recipe, best)
-    column = recipe.eval.best_by or TOTAL
-    gain = peak - deciding_value(recipe, first)
-    is_clear = gain > CLEAR_ERRORS * difference(best, first, column).error
-    min_loss = LOST_SHARE * (gain if is_clear else max(gain, _height(recipe, best, later) / 2))
-    for score in later:
-        loss = peak - deciding_value(recipe, score)
-        error = difference(score, best, column).error
-        if loss <= max(CLEAR_ERRORS * error, min_loss + MARGIN_ERRORS * error):
-            return False
-    return True
+    gain = deciding_value(recipe, best) - deciding_value(recipe, first)
+    is_clear = gain > CLEAR_ERRORS * difference(best, first, recipe.eval.best_by or TOTAL).error
+    return LOST_SHARE * (gain if is_clear else max(gain, _height(recipe, best, later) / 2))
+
+
+def has_lost(recipe: Recipe, best: Score, later: Score, min_loss: float, num_errors: float = CLEAR_ERRORS) -> bool:
+    """Whether `later` has lost more than `min_loss`, and more than so many standard errors."""
+    loss = deciding_value(recipe, best) - deciding_value(recipe, later)
+    error = difference(later, best, recipe.eval.best_by or TOTAL).error
+    return loss > max(num_errors * error, min_loss + MARGIN_ERRORS * error)
+
+
+def may_have_collapsed(recipe: Recipe, first: Score, best: Score, later: Sequence[Score]) -> bool:
+    """Whether all `later` scores look like a collapse. From a low score, few prompts can't prove even a total one."""
+    min_loss = loss_of_collapse(recipe, first, best, later)
+    return all(has_lost(recipe, best, score, min_loss, MARGIN_ERRORS) for score in later)
 
 
 def _height(recipe: Recipe, best: Score, later: Sequence[Score]) -> float:

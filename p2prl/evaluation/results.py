@@ -49,10 +49,7 @@ class Evaluation(msgspec.Struct, frozen=True):
 
 
 class Evaluations:
-    """`base`: the score of the version at step `start`, before any training under this recipe, if it is known.
-
-    `average`: the reward of the mean weights of the versions up to the newest evaluated one, as the leader measured it.
-    """
+    """`base`: the score of the version at step `start`, before any training under this recipe, if it is known."""
 
     def __init__(self, num_sets: int, start: int = 0, me: str = "") -> None:
         self._me = me
@@ -61,13 +58,11 @@ class Evaluations:
         self.usually_unscored = 0.0  # as in `History`
         self.newest: Evaluation | None = None
         self.base: Score | None = None
-        self.average: float | None = None
         self.judged_from = 0
         self._scores: dict[str, Score] = {}  # of the newest version, by node
 
     def forget_newest(self) -> None:
         self.newest = None
-        self.average = None
         self._scores = {}
 
     def change_judge(self, step: int) -> None:
@@ -89,7 +84,6 @@ class Evaluations:
             return
         if step != newest:
             self._scores = {}
-            self.average = None
         if peer not in self._scores and len(self._scores) == MAX_NODES:
             return
         self._scores[peer] = score
@@ -116,11 +110,6 @@ class Evaluations:
         if step == self._start and combined.is_reliable():
             self.base = combined
 
-    def take_average(self, step: int, reward: float) -> None:
-        """Note the reward of the mean weights up to `step`, unless a later version was evaluated meanwhile."""
-        if self.newest is not None and self.newest.step == step:
-            self.average = reward
-
     def metrics(self, me: str = "") -> dict[str, float]:
         """Return what a manifest says about the newest evaluation; `eval_own` is what `me` measured itself."""
         judge = {JUDGED_FROM: float(self.judged_from)} if self.judged_from else {}
@@ -135,7 +124,6 @@ class Evaluations:
             "eval_spread": self.newest.spread,
             **own,
             **judge,
-            **({} if self.average is None else {"eval_average": self.average}),
             **(_rewards("eval_base", self.base) if self.base else {}),
         }
 
@@ -159,7 +147,6 @@ class Evaluations:
             )
             if self.newest is None or step != self.newest.step:
                 self._scores = {}
-            self.average = finite.get("eval_average")
             self.newest = Evaluation(step, score, int(finite.get("eval_nodes", 1)), finite.get("eval_spread", 0.0))
 
 

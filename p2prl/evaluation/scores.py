@@ -53,22 +53,19 @@ class Scored(NamedTuple):
     head: Head
     reward: float
     has_collapsed: bool = False
+    is_hidden: bool = False  # The leader's own scores don't show what is wrong with this version.
 
 
 class Scores:
-    """Every `every`th version is due; 0: none. The mean weights of `average` versions up to it are scored, too."""
+    """Every `every`th version is due; 0: none."""
 
-    def __init__(
-        self, every: int, num_prompts: int = 1, average: int = 1, start: int = 0, end: int = 0, warm_start: int = 0
-    ) -> None:
+    def __init__(self, every: int, num_prompts: int = 1, start: int = 0, end: int = 0, warm_start: int = 0) -> None:
         """`start` is the step of the chain's base, and `end` that of the recipe's last version. Both are due as well.
 
         So is the version of a `warm_start`, and no later one replaces it.
         """
         self._warm_start = warm_start
         self._ends = (start, end)
-        self._average = average
-        self._recent = list[Version]()  # recent versions that weight averaging will need
         self.every = every
         # The largest standard error of a mean of rewards in [0, 1].
         self._max_error = 0.5 / math.sqrt(max(1, num_prompts))
@@ -93,18 +90,7 @@ class Scores:
     def kept(self) -> tuple[Hash, ...]:
         """Hashes of the weights to keep: those that due evaluations need, and the preferred version's."""
         due = [head.version for kind, head in self._due.items() if self.is_scored_here or kind is Due.EXTRA]
-        if self.is_scored_here and self._recent:
-            next_step = (self._recent[-1].step // self.every + 1) * self.every
-            due += [
-                averaged
-                for step in (next_step, *(due_version.step for due_version in due))
-                for averaged in self.to_average(step)
-            ]
         return tuple(version.hash for version in filter(None, (*due, self.preferred)))
-
-    def to_average(self, step: int) -> list[Version]:
-        """Return the versions whose mean is scored beside that of `step`. Version 0 is none of them."""
-        return [version for version in self._recent if max(0, step - self._average) < version.step <= step]
 
     def take_due(self) -> Head | None:
         """Pop the oldest version that is due."""
@@ -135,10 +121,6 @@ class Scores:
 
     def moved(self, head: Head, parent: Head | None = None) -> None:
         """Update the schedule for a new version of the head's chain. The same versions are due on all nodes."""
-        # `-step % every` is the number of steps until the next evaluation.
-        if self.every and self._average > 1 and -head.version.step % self.every < self._average:
-            earlier = [version for version in self._recent if version.step < head.version.step]
-            self._recent = [*earlier, head.version][-2 * self._average :]
         if self.every and parent and parent.learner not in ("", head.learner) and self.is_last(parent.version):
             self._due[Due.EXTRA] = parent
         if self.every and not self.is_last(head.version):
@@ -235,8 +217,12 @@ class Scores:
             ours = private
         has_collapsed = ours is private or self._has_collapsed(ours, self._best)
         if (differs and learner) or has_collapsed:
-            scored = Scored(head._replace(learner=learner) if differs and learner else head, ours.reward, has_collapsed)
-            if scored not in self.suspects:
+            is_false = differs and bool(learner)
+            is_hidden = is_false or not self._has_collapsed(self._measured[step][1], self._best)
+            scored = Scored(head._replace(learner=learner) if is_false else head, ours.reward, has_collapsed, is_hidden)
+            if scored.head in (each.head for each in self.suspects):  # Its published score has arrived.
+                self.suspects = tuple(scored if each.head == scored.head else each for each in self.suspects)
+            else:
                 self.suspects = (*self.suspects, scored)[-REMEMBERED:]
         elif theirs is not None and not differs:
             self.agreed = Scored(head, ours.reward)

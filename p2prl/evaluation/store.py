@@ -52,7 +52,6 @@ class EvaluationStore:
         self.scores = Scores(
             section.every if section.prompts else 0,
             section.prompts,
-            section.average,
             start,
             end,
             context.recipe.warm_start_step,
@@ -122,12 +121,6 @@ class EvaluationStore:
             self._record({step: self.results.metrics(self._me)}, newest.score.details.encoded())
         elif peer == self._me and not self.table.get(step).score_source:  # a quicker node has scored a later version
             self._record({step: score_metrics(step, score)}, score.details.encoded())
-
-    def take_average(self, step: int, reward: float) -> None:
-        """Note the reward of the mean weights up to a step."""
-        self.results.take_average(step, reward)
-        if self.results.newest is not None and self.results.newest.step == step:
-            self._record({step: self.results.metrics(self._me)})
 
     def take_last(self, metrics: Mapping[str, float], details: bytes) -> None:
         """Adopt the leader's results, if they are those of the head."""

@@ -18,7 +18,7 @@ import zstandard
 from p2prl.core.context import NodeContext
 from p2prl.errors import StoreError
 from p2prl.records import Version
-from p2prl.step_records import STEERED_RATE, StepInput, StepReport
+from p2prl.step_records import StepInput, StepReport
 
 SUFFIX = ".step"
 MAX_STEP_BYTES = 2**32  # This bounds a step's size in memory.
@@ -39,8 +39,7 @@ class Archive:
         if self._context.config.learner.keep != "all":
             return
         try:
-            rate = report.metrics.get(STEERED_RATE, 0.0)
-            as_made = msgspec.structs.replace(step, on_policy_ess=report.on_policy_ess, steered_rate=rate)
+            as_made = msgspec.structs.replace(step, on_policy_ess=report.on_policy_ess)
             await asyncio.to_thread(self._add, report.version, as_made)
             self._context.log.clear("archive")
         except OSError as error:

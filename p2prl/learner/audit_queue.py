@@ -121,7 +121,11 @@ class AuditQueue:
         budgeted = [self._is_budgeted(group) for group in audit.groups]
         for group, group_id, evidence in zip(audit.groups, audit.group_ids, reply.evidence, strict=True):
             self._forget(group_id)
-            self._verdicts.audited(group.worker, group_id, evidence, set(reply.missing).isdisjoint(group.versions))
+            is_exact = set(reply.missing).isdisjoint(group.versions)
+            if not is_exact and all(map(self._versions.has_state, group.versions)):
+                self._due.add(group_id)  # Its own weights have arrived during the audit, so the next one is exact.
+            else:
+                self._verdicts.audited(group.worker, group_id, evidence, is_exact)
         still_waiting = set(self._waiting([*batch, *audit.group_ids]))
         token_s = took_s / sum(map(_cost, audit.groups))
         now = self._context.now()

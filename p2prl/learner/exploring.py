@@ -1,4 +1,4 @@
-"""Decides whether a step with a founder's reward code explores its failed groups. No I/O.
+"""Decides whether a step explores its failed groups. No I/O.
 
 Exploring lowers the answers of a group whose rewards are low for its batch. That is right only where a low reward means
 a wrong answer. It may also mean a tie under a ranking, a task with a smaller scale, or a judge that was down.
@@ -13,7 +13,7 @@ from p2prl.environments.display import ScoredTrajectory
 from p2prl.evaluation.details import TOTAL
 from p2prl.evaluation.levels import doubt_about
 from p2prl.groups.rewards import Range
-from p2prl.learning_signal import EqualRewards
+from p2prl.learning_signal import EqualRewards, exploring_pays
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 from p2prl.step_records import RewardLevels
@@ -35,17 +35,20 @@ def low_means_wrong(recipe: Recipe, levels: RewardLevels, groups: Sequence[Group
 
 
 class Exploring:
-    """Holds the leader's latest decision. Built-in graders are absolute and share one scale, so they always explore."""
+    """Holds the leader's latest decision."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self.is_allowed = not context.recipe.has_reward_code
+        self.is_allowed = False
 
     def decide(self, levels: RewardLevels, groups: Sequence[Group], reward_range: Range) -> None:
-        """Code that calls a judge may pay 0 while that is down, which looks like a failed group."""
+        """Built-in graders are absolute and share one scale. Code that calls a judge may pay 0 while that is down."""
+        recipe = self._context.recipe
         evidence = self._context.trust.rewards
         may_fail = evidence.may_call_judge or evidence.is_erratic
-        self.is_allowed = not may_fail and low_means_wrong(self._context.recipe, levels, groups, reward_range)
+        self.is_allowed = exploring_pays(groups) and (
+            not recipe.has_reward_code or (not may_fail and low_means_wrong(recipe, levels, groups, reward_range))
+        )
 
     def narrow(self, declared: EqualRewards) -> EqualRewards:
         """Return which groups with equal rewards the next step is likely to learn from."""

@@ -58,7 +58,7 @@ from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
 from p2prl.runtime.text import quote
 from p2prl.runtime.waiting import wait_for
-from p2prl.step_records import RESTORED_STEP, STEERED_RATE, DeltaBase, RewardLevels, StepInput, StepReport
+from p2prl.step_records import AUTOMATIC_RATE, RESTORED_STEP, DeltaBase, RewardLevels, StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.store import Versions
@@ -249,6 +249,8 @@ class LearnerLoop:
         self._leadership.set_candidate(True)
 
     async def _step_when_full(self) -> None:
+        if not self._context.generates:
+            await self._recovery.examine()
         choice = await self._batches.choose()
         equal_rewards = self._exploring.narrow(self._trainer.equal_rewards)
         selection = self._batches.screen(choice.batch, self.audit_queue.is_due, equal_rewards)
@@ -348,15 +350,16 @@ class LearnerLoop:
         began = self._context.now()
         recipe = self._context.recipe
         scale = {}
+        levels = RewardLevels()
         if recipe.has_reward_code:
             is_new_judge = pending is None and self._context.trust.judges.differs(versions.head_learner)
             before = parent.metrics if parent and not is_new_judge else {}
             levels = self._context.trust.rewards.levels(RewardLevels.of(before, recipe.reward.functions))
             scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
             scale |= levels.in_metrics(recipe.reward.functions)
-            self._exploring.decide(levels, groups, rewards.nonzero_range(rewards.range_in(scale)))
         fresh = () if fresh_ess else self._batches.fresh(ids)  # These on-policy groups help to measure `on_policy_ess`.
         reward_range = rewards.nonzero_range(rewards.range_in(scale))
+        self._exploring.decide(levels, groups, reward_range)
         first_drawn = {each: passed.get(selection.displaced.get(each, each), passed[each]) for each in ids}
         # No group lies below a mean of 0, so that mean keeps all members from exploring.
         is_held_back = self._trainer.equal_rewards.short_failures and not self._exploring.is_allowed
@@ -373,7 +376,7 @@ class LearnerLoop:
             chances=self._groups.prompts.chances(ids, groups),
             reward_range=reward_range,
             mean_reward=0.0 if is_held_back else rewards.mean_share(first_drawn.values(), reward_range),
-            steered_rate=parent.metrics.get(STEERED_RATE, 0.0) if parent else 0.0,
+            automatic_rate=parent.metrics.get(AUTOMATIC_RATE, 0.0) if parent else recipe.parent.learning_rate,
             rate_share=versions.recoveries_so_far.rate_share,
         )
         snapshot = versions.files.stage(versions.max_bytes)

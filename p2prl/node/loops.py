@@ -100,7 +100,7 @@ class Loops:
             lambda: leadership.members,
             leadership.is_in_committee,
         )
-        self._recovery = CollapseRecovery(context, versions, self.follower.weights, stores.evaluation)
+        self._recovery = CollapseRecovery(context, stores.peers, versions, self.follower.weights, stores.evaluation)
         # Tells workers whether their groups were accepted.
         self.verdicts = Verdicts(context, stores.leadership, stores.groups)
         self.succession = Succession(stores, needs_consent)  # moves the node to a successor recipe

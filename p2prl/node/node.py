@@ -75,7 +75,7 @@ from p2prl.planning.hardware import free_memory
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node, spare_ram, total_memory
 from p2prl.planning.resources import child_threads, torchrun_world_size
 from p2prl.recipe import Recipe
-from p2prl.recipe.rates import length_warning, low_rate_warning
+from p2prl.recipe.rates import rate_warning
 from p2prl.records import Hello
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
 from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hinted_vendor, probe, why_gpu_unused
@@ -393,7 +393,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe, launcher: La
             context.log.defer_notice("gpu_unused", *unused)
         if not_moved:
             context.log.defer_notice("weights_in_cache", not_moved, "keep the cache, or free some space and restart")
-        if plan and (warning := low_rate_warning(recipe, plan.num_parameters)):
+        if plan and (warning := rate_warning(recipe.learner, plan.num_parameters)):
             context.log.warning(warning)
         # A successor may start from trained weights.
         start = context.home.start if recipe.start.step else model.weights
@@ -402,8 +402,6 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe, launcher: La
         web_socket = listen(config.web.host, config.web.port)
         logs = Logs(config.log.level, file=home.log_file, ring=events)
         on_failure.callback(logs.close)
-        if plan and (warning := await asyncio.to_thread(_rate_warning, recipe, home)):
-            context.log.warning(warning)
         node = Node(
             stores,
             model.vocab_size,
@@ -510,10 +508,6 @@ async def try_reward_code(recipe: Recipe, home: Home, config: NodeConfig) -> Non
             await client.start()
         finally:
             await client.stop()
-
-
-def _rate_warning(recipe: Recipe, home: Home) -> str:
-    return length_warning(recipe, find_shape(recipe.model.source, home.models).size)
 
 
 def _plan(config: NodeConfig, recipe: Recipe, home: Home) -> MachinePlan | None:

@@ -15,6 +15,7 @@ from p2prl.evaluation.details import TOTAL, set_column
 from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL, diagnose, trends
 from p2prl.evaluation.diagnosis.advice import WITH_DEMONSTRATIONS
 from p2prl.evaluation.diagnosis.facts import FactReader, RunFacts
+from p2prl.evaluation.diagnosis.rewards import became_worse
 from p2prl.evaluation.paired import Difference, difference, mean_of
 from p2prl.evaluation.reward_code import assumed_absolute
 from p2prl.groups.eval_samples import Evaluated, paired_groups, read_evaluated
@@ -41,10 +42,11 @@ def findings_of(versions: StoredVersions, step: int | None = None) -> tuple[Find
 
 
 def _findings(run: RunFacts) -> tuple[Finding, ...]:
-    return tuple(
-        replace(each, fix=with_program_name(each.fix), command=with_program_name(each.command))
-        for each in diagnose(run)
-    )
+    return tuple(map(_as_typed, diagnose(run)))
+
+
+def _as_typed(finding: Finding) -> Finding:
+    return replace(finding, fix=with_program_name(finding.fix), command=with_program_name(finding.command))
 
 
 def _facts(versions: StoredVersions, last: int) -> RunFacts:
@@ -138,6 +140,8 @@ def _with_verdict(report: Report, run: RunFacts) -> Report:
         summary += f" A change of about {main.detectable:.2g} can be detected."
     if verdict != "worse" and any(each.code in ABOUT_THE_MODEL for each in report.findings):
         summary += " But something is wrong with the model, as the findings say."
+    if verdict == "worse" and not any(each.code in ABOUT_THE_MODEL for each in report.findings):
+        report = replace(report, findings=(_as_typed(became_worse(run, main)), *report.findings))
     return replace(report, verdict=verdict, summary=summary, changes=tuple(changes))
 
 

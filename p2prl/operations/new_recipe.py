@@ -41,7 +41,7 @@ from p2prl.operations.defaults.explanations import FIRST_TO_CHANGE, remember_cho
 from p2prl.operations.defaults.facts import Facts
 from p2prl.operations.defaults.gpus import Fit, parse_gpus
 from p2prl.operations.defaults.lookups import HomeLookups
-from p2prl.operations.defaults.protections import default_rate_note, lost_recovery
+from p2prl.operations.defaults.protections import lost_recovery
 from p2prl.operations.defaults.resolve import (
     AFTER_MODEL,
     BEFORE_MODEL,
@@ -51,7 +51,6 @@ from p2prl.operations.defaults.resolve import (
     resolve,
     tell,
 )
-from p2prl.operations.defaults.starters import shape_of
 from p2prl.operations.document import Settings, recipe_of, set_values
 from p2prl.operations.former_requests import former_run
 from p2prl.operations.inputs.adapter import Adapter, find_adapter, merged_source
@@ -189,7 +188,8 @@ def _final(home: Home, new: Run, earlier: Run | None, request: RecipeRequest, re
 
 def _check_settings(home: Home, recipe: Recipe, origin: Recipe, request: RecipeRequest, reporter: Reporter) -> None:
     require_room(home, recipe)
-    _tell_of_protections(home, recipe, request.settings, reporter)
+    if warning := lost_recovery(recipe, request.settings):
+        reporter.warn(warning)
     if request.has_tools:
         _note_differences(home, recipe, reporter)
     if recipe.learner.training != "lora" and any(key.startswith("learner.lora") for key in request.settings):
@@ -241,17 +241,6 @@ def _own_settings(request: RecipeRequest, reporter: Reporter) -> Settings:
     if request.system is not None and settings.get("environment.system", request.system) != request.system:
         reporter.warn("The setting environment.system replaces the system prompt that you gave beside it.")
     return settings
-
-
-def _tell_of_protections(home: Home, recipe: Recipe, settings: Settings, reporter: Reporter) -> None:
-    if recipe.model.source.startswith("builtin:"):  # Its rate is fixed by default.
-        return
-    is_fixed = "learner.learning_rate" in settings and not recipe.learner.max_step_kl
-    if is_fixed and recipe.learner.optimiser == "adamw":
-        with suppress(ConfigError):  # The model may not be here yet.
-            reporter.note(default_rate_note(recipe, shape_of(recipe.model.source, home).size))
-    if warning := lost_recovery(recipe, settings):
-        reporter.warn(warning)
 
 
 def _warn_of_replaced(document: TOMLDocument, settings: Settings, reporter: Reporter) -> None:

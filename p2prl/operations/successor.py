@@ -64,12 +64,12 @@ from p2prl.operations.upgrade import check_current, check_settings, upgrade, upg
 from p2prl.peers.meeting import keep_secret, known_secret
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key, without_key
-from p2prl.recipe.rates import length_factor
+from p2prl.recipe.sections import AUTO
 from p2prl.records import MAX_MEMBERS
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.toml_model import decode_toml
-from p2prl.step_records import STEERED_RATE, Recoveries
+from p2prl.step_records import AUTOMATIC_RATE, Recoveries
 from p2prl.versions.sync.model_files import list_files
 
 BEST_BY = "eval.best_by"
@@ -173,7 +173,6 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     saved_steps = versions.progress(step) - step if keeps_count else 0
     if not request.removal:  # a finished run may need a new owner too
         _check_schedule(draft, step, saved_steps)
-    _warn_if_rate_returns(versions, draft, reporter)
     for peer in stopped_learners(versions):
         reporter.warn(
             f"The other learners have stopped {friendly_name(peer)}, so it is not a learner of the successor."
@@ -512,7 +511,7 @@ def _start_from(
         "hash": versions.version(step).hash.hex(),
         "origin": versions.swarm_containing(step).recipe.swarm_id.hex(),
     }
-    if rate := _steered_rate(versions.swarm_containing(step), step, recipe_of(document, "the successor")):
+    if rate := _automatic_rate(versions.swarm_containing(step), step, recipe_of(document, "the successor")):
         section["learning_rate"] = rate
     if count := _num_recoveries(versions, recipe_of(document, "the successor")):
         section["recoveries"] = count
@@ -538,35 +537,23 @@ def _start_from(
     return recipe, text
 
 
-def _steered_rate(origin: StoredVersions, step: int, draft: Recipe) -> float:
-    """Return the rate that the run had been lowered to at this step; 0.0 if the successor is not to go on from it."""
-    learner = draft.learner
-    if not learner.has_brake or learner.learning_rate > origin.recipe.learner.learning_rate:
-        return 0.0
-    rates = (each.metrics.get(STEERED_RATE, 0.0) for each in origin.chain if each.version.step == step)
+def _automatic_rate(origin: StoredVersions, step: int, draft: Recipe) -> float:
+    """Return the automatic rate that the run had at this step; 0.0 if the successor is not to go on from it."""
+    rates = (each.metrics.get(AUTOMATIC_RATE, 0.0) for each in origin.chain if each.version.step == step)
     rate = next(rates, origin.recipe.parent.learning_rate)
-    return rate if 0 < rate < learner.learning_rate else 0.0
+    return min(rate, draft.learner.highest_rate) if rate > 0 and draft.learner.has_automatic_rate else 0.0
 
 
 def _num_recoveries(versions: StoredVersions, draft: Recipe) -> int:
     """Return how often collapses have halved the run's rate, unless the founder has now chosen another."""
     parent = versions.recipe
-    rate = draft.learner.learning_rate
-    follows_length = length_factor(draft) < length_factor(parent) and rate < parent.learner.learning_rate
-    if not draft.learner.max_step_kl or (rate != parent.learner.learning_rate and not follows_length):
+    before, after = (
+        AUTO if each.has_automatic_rate else each.learning_rate for each in (parent.learner, draft.learner)
+    )
+    if before != after:
         return 0
     stated = (Recoveries.of(each.metrics, each.version.step).count for each in versions.chain)
     return max([parent.parent.recoveries, *(stated if parent.undoes_collapses else ())])
-
-
-def _warn_if_rate_returns(versions: StoredVersions, draft: Recipe, reporter: Reporter) -> None:
-    count = _num_recoveries(versions, versions.recipe)
-    halved = versions.recipe.learner.learning_rate * Recoveries(count=count).rate_share
-    if count and not _num_recoveries(versions, draft) and draft.learner.learning_rate > halved:
-        reporter.warn(
-            f"This run has collapsed before, which lowered its learning rate to {halved:g}. The new recipe raises it to "
-            f"{draft.learner.learning_rate:g}, so it may collapse again."
-        )
 
 
 def _write_back(path: Path, text: str, reporter: Reporter) -> None:

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2prl.operations.defaults.draft import Draft
+from p2prl.operations.defaults.training_rules import WARMUP
 from p2prl.operations.defaults.trl_config import Translation, names_functions, translate
 from p2prl.operations.defaults.trl_rewards import choose_rewards
 from p2prl.operations.document import Settings, set_values
@@ -59,6 +60,10 @@ def follow_schedule(request: RecipeRequest, draft: Draft) -> None:
     early = _translate(request).settings
     for key in (key for key in settings if key not in early):
         draft.overrule(key, settings[key], "TRL's config says so")
+    if not recipe.learner.has_automatic_rate:  # Otherwise the config asks only for some of TRL's training.
+        draft.choose("learner.undoes_collapses", False, "TRL goes on with its rate, whatever the score does")
+        if WARMUP in draft.reasons and WARMUP not in settings:
+            draft.choose(WARMUP, 0, "TRL's config has no warm-up")
     if settings.get("learner.versions"):
         draft.drop("learner.counts_rows")  # The run then ends with exactly its `last_version`.
     listed = ", ".join(f"{key}={value!s:.80}" for key, value in settings.items())

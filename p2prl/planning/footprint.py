@@ -212,7 +212,7 @@ def learner_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cach
     sharing_s = pace.version_s if pace and pace.is_measured else max(plan.version_s, plan.gradient_bytes / USUAL_UPLINK)
     if pace is None or not pace.is_measured:
         pace = guessed_pace(plan)._replace(version_s=max(plan.learn_s, plan.publish_s, MIN_STEP_S))
-    num_wanted = MEMORY_STATES + NUM_UPCOMING if recipe.sampling.is_verifiable else LEADER_STATES + recipe.eval.average
+    num_wanted = MEMORY_STATES + NUM_UPCOMING if recipe.sampling.is_verifiable else LEADER_STATES + 1
     spare_bytes = spare_ram(plan, plan.role)
     is_in_memory = spare_bytes >= LEADER_STATES * plan.version_bytes
     checkpoint_bytes = CHECKPOINT_SIZE_RATIO * plan.version_bytes

@@ -316,7 +316,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
     publish_s = PUBLISH_S * version_bytes / 1e9
     version_s = max(MIN_VERSION_S, publish_s, _learn_s(recipe, shape, reference_hardware, fit.tokens))
-    delta_bytes = int(delta_share(recipe.learner.training, recipe.learner.learning_rate) * version_bytes)
+    delta_bytes = int(delta_share(recipe.learner, shape.size) * version_bytes)
     return MachinePlan(
         recipe=recipe.name,
         num_parameters=shape.size,

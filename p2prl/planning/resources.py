@@ -4,6 +4,8 @@ import os
 from collections.abc import Mapping
 
 from p2prl.config import NodeConfig
+from p2prl.recipe.rates import LARGE
+from p2prl.recipe.sections import AUTO, LearnerSection
 
 MARGIN_BYTES = 16 * 2**20  # database, logs
 VERSIONS = 3  # space for a new version's full weights, a delta and a cumulative delta, which may be as large
@@ -28,9 +30,11 @@ def child_threads(config: NodeConfig) -> int:
     return config.limits.threads or max(1, (os.cpu_count() or 1) // 2)
 
 
-def delta_share(training: str, learning_rate: float) -> float:
+def delta_share(learner: LearnerSection, num_parameters: int) -> float:
     """Guess a delta's size relative to its version's. A higher rate changes more weights, and an adapter changes all."""
-    return min(DELTA_SHARE["lora"], DELTA_SHARE[training] * max(1.0, learning_rate / MEASURED_RATE))
+    is_low = learner.learning_rate == AUTO and num_parameters > LARGE
+    rate = learner.cautious_rate if is_low else learner.highest_rate
+    return min(DELTA_SHARE["lora"], DELTA_SHARE[learner.training] * max(1.0, rate / MEASURED_RATE))
 
 
 def min_free_bytes(version_bytes: int) -> int:

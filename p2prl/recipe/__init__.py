@@ -23,7 +23,6 @@ from p2prl import __version__
 from p2prl.errors import ConfigError
 from p2prl.recipe import admission_key, outdated
 from p2prl.recipe.outdated import REVISION
-from p2prl.recipe.presets import MAX_BATCH_SCALE, TUNED_BATCH
 from p2prl.recipe.sections import (
     MIXTURE,
     EnvironmentSection,
@@ -246,8 +245,8 @@ class Recipe(Section):
 
     @property
     def undoes_collapses(self) -> bool:
-        """Whether the leader goes back to the best weights after a collapse. A public swarm has cross-checks instead."""
-        return bool(self.learner.max_step_kl and self.eval.prompts) and not self.learner.founder
+        """Whether the leader goes back to the best weights after a collapse."""
+        return self.learner.undoes_collapses and bool(self.eval.prompts)
 
     @property
     def merges_with_residuals(self) -> bool:
@@ -278,12 +277,6 @@ class Recipe(Section):
     def step_tokens(self) -> int:
         """The most tokens of completions that a version learns from."""
         return self.learner.groups_per_step * self.sampling.group_size * self.max_completion_tokens
-
-    @property
-    def batch_scale(self) -> float:
-        """A step's completions, in multiples of the batch on which new recipes' rates were chosen, within bounds."""
-        num_completions = self.learner.groups_per_step * self.sampling.group_size
-        return min(max(1.0, num_completions / TUNED_BATCH), MAX_BATCH_SCALE)
 
     @property
     def needs_base(self) -> bool:

@@ -18,6 +18,11 @@ if TYPE_CHECKING:
 REVISION = 5
 FIRST_WITH_RESIDUALS = 3  # Adapters of earlier revisions were merged by rounding to the nearest value.
 RETIRED_KEYS: dict[str, Any] = {"wire": 1, "weights": {"codec": "anchor"}}  # The ids of schemas up to 4 cover them.
+# Stored recipes may have these keys, which their ids cover. New ones don't. Each has the reason for a founder who sets it.
+UNUSED_KEYS = {
+    "learner.max_step_kl": "the automatic rate has replaced it",
+    "eval.average": "averaged weights score no better at a suitable rate",
+}
 RETIRED_OBJECTIVES = {"gepo_regress": "gepo_token"}  # with what replaces each
 # The ids that `addition`, `smollm2-chain-sum`, `school-maths` and `qwen-five-tasks` had until 0.9.0. Stored requests cover
 # them.

@@ -47,15 +47,14 @@ PLAIN_VALUES: dict[str, tuple[Any, str]] = {
 }
 TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # for the built-in model
 TINY_ADAMW_RATE = 2e-4
+TINY_WARM_START_RATE = 4e-4  # for all weights of a model too small for an adapter
+WARMUP_STEPS = 4
 # A user's own data needs room for worked answers. Evaluating those is expensive, so evaluations are smaller and rarer.
 OWN_DATA_TOKENS = 256
-OWN_DATA_EVAL = {"prompts": 32, "every": 20, "average": 1}
+OWN_DATA_EVAL = {"prompts": 32, "every": 20}
 TOOL_REVISION = 2
 TOOL_TURNS = 5  # of an episode: four rounds of calls, and the answer
 # Every machine keeps room for the longest episode, so an agent gets more turns only if it asks the model in a loop.
 OPEN_LOOP_TURNS = 16  # for a loop whose count the source does not show
 MAX_LOOP_TURNS = 32
 TOOL_RESULT_TOKENS = 2048
-USUAL_RATES = {"full": 1e-6, "lora": 1e-5}  # cautious learning rates, from published runs of large models
-MAX_BATCH_SCALE = 16.0  # the largest multiple of `TUNED_BATCH` that raises the rate
-TUNED_BATCH = 16  # completions, on which the rates of small models were chosen (benchmarks/learning/README.md)

@@ -11,7 +11,15 @@ A key that is meant to improve learning says "Experimental." until a benchmark s
 import re
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
+from pydantic import (
+    BeforeValidator,
+    Field,
+    ValidationError,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_validator,
+)
 
 from p2prl.recipe.trl_settings import ADVICE
 from p2prl.recipe.values import Params
@@ -22,7 +30,9 @@ from p2prl.runtime.toml_model import Section
 MIXTURE = "mixture"
 MAX_FILLED = 8  # with `fill_step`, a step has at most this many times `groups_per_step` groups
 MAX_WARM_START_EPOCHS = 100
-NO_BRAKE = 10.0  # No step reaches this `max_step_kl`.
+AUTO = "auto"
+MAX_AUTOMATIC_RATE = 3e-3
+CAUTIOUS_RATES = {"full": 1e-6, "lora": 1e-5}  # from published runs of large models
 SURPLUS_SCREENING = 4  # groups for each batch slot, in a recipe with a `surplus`
 IN_FLIGHT = 3  # steps' worth of groups that are usually in flight: in the step, ready for the next one, being sampled
 CONSOLATION = 0.25  # rewards up to this count as partial credit for a wrong completion
@@ -235,7 +245,7 @@ class WarmStartSection(Section):
     batch_size: Annotated[int, Field(ge=0, le=256)] = 0
     """Demonstrations in each supervised step; 0: a thirty-second of them, between 1 and 8."""
     learning_rate: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """The highest rate of those steps; 0: 1e-3 for LoRA and 2e-5 for all weights, or `learner.learning_rate` if higher."""
+    """The highest rate of those steps; 0: 1e-3 for LoRA, and otherwise 2e-5 or a higher `learner.learning_rate`."""
 
     @model_validator(mode="after")
     def _has_demonstrations(self) -> "WarmStartSection":
@@ -387,12 +397,13 @@ class LearnerSection(Section):
     max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
     """A worker idles when this many of its groups are in flight, times `screening`, or times up to 4 with a `surplus`.
     A leader that is alone, or whose recipe has a `surplus`, may always fill a batch."""
-    learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
-    """The learning rate before the step size factors."""
-    max_step_kl: Annotated[float, Field(ge=0, le=NO_BRAKE)] = 0.0
-    """The leader lowers the rate while a step moves the policy by more than this KL divergence per token, and adapts it
-    to each batch's size and entropy; 0: neither. 10: it only adapts the rate. `p2prl recipe new` writes that for a real
-    model, unless you give a learning rate."""
+    learning_rate: Annotated[float, Field(gt=0, lt=1)] | Literal["auto"] = 1e-6
+    """The learning rate before the step size factors. With "auto", it follows what the trainer measures. `p2prl recipe new`
+    writes that for a real model."""
+    max_step_kl: Annotated[float, Field(ge=0, le=10)] = 0.0
+    """Retired. A stored recipe with a value above 0 has the automatic rate, with `learning_rate` as its ceiling."""
+    undoes_collapses: bool = True
+    """After a collapse of the held-out score, the leader goes back to the best weights and halves the rate."""
     optimiser: Literal["adamw", "schedule_free"] = "adamw"
     """schedule_free averages the iterates instead of decaying the rate, and needs about four times the rate. It is
     experimental beyond the built-in model."""
@@ -460,8 +471,18 @@ class LearnerSection(Section):
         return self.screening if self.screening > 1 else min(self.surplus, SURPLUS_SCREENING)
 
     @property
-    def has_brake(self) -> bool:
-        return 0 < self.max_step_kl < NO_BRAKE
+    def has_automatic_rate(self) -> bool:
+        return self.learning_rate == AUTO or bool(self.max_step_kl)
+
+    @property
+    def highest_rate(self) -> float:
+        """The constant learning rate, or the ceiling of an automatic one."""
+        return MAX_AUTOMATIC_RATE if self.learning_rate == AUTO else self.learning_rate
+
+    @property
+    def cautious_rate(self) -> float:
+        """A learning rate that harms no model, for an automatic one that has not been measured yet."""
+        return CAUTIOUS_RATES[self.training]
 
     @property
     def max_batch(self) -> int:
@@ -478,11 +499,13 @@ class LearnerSection(Section):
         """Whether no version follows that of `step`."""
         return 0 < self.last_version <= step
 
-    @model_validator(mode="after")
-    def _rate_can_be_steered(self) -> "LearnerSection":
-        if self.max_step_kl and self.optimiser != "adamw":
-            raise ValueError("max_step_kl works only with the optimiser adamw; set it to 0")
-        return self
+    @field_validator("learning_rate", mode="wrap")
+    @classmethod
+    def _is_a_rate(cls, value: object, check: ValidatorFunctionWrapHandler) -> object:
+        try:
+            return check(value)
+        except ValidationError:
+            raise ValueError(f'give a number above 0 and below 1, or "{AUTO}"') from None
 
     @model_validator(mode="after")
     def _founder_or_learners(self) -> "LearnerSection":
@@ -503,8 +526,7 @@ class EvalSection(Section):
     nodes: Annotated[int, Field(ge=0, le=15)] = 2
     """How many nodes evaluate such a version beside the leader."""
     average: Annotated[int, Field(ge=1, le=16)] = 1
-    """Experimental. Above 1, the leader also evaluates the mean weights of this many last versions, which it keeps in
-    memory."""
+    """Retired. It has no effect."""
     sets: Annotated[tuple[MixMember, ...], Field(max_length=4)] = ()
     """More tasks to evaluate on, each like a member of `environment.mix`, whose weight is not used."""
     best_by: Name = ""
@@ -529,7 +551,7 @@ class ParentSection(Section):
     origin: HexHash = ""
     """The swarm that trained that version: `swarm`, or an earlier one."""
     learning_rate: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """The rate to which `learner.max_step_kl` had lowered that version's step; 0: begin with the recipe's rate."""
+    """The automatic rate at that version; 0: it is measured anew."""
     recoveries: Annotated[int, Field(ge=0, le=2**40)] = 0
     """How many collapses the run had undone, each of which halves the learning rate. Giving another rate resets this."""
     saved_steps: Annotated[int, Field(ge=0, le=2**40)] = 0

@@ -5,6 +5,7 @@ import random
 from typing import NamedTuple
 
 from p2prl.recipe import Recipe
+from p2prl.recipe.sections import AUTO
 
 LORA_RATE = 1e-3
 FULL_RATE = 2e-5
@@ -43,7 +44,8 @@ def schedule(recipe: Recipe, num_rows: int) -> Schedule:
     section = recipe.warm_start
     learner = recipe.learner
     # Tiny models, whose weights are all trained, need higher rates, and their recipes have them.
-    rate = LORA_RATE if learner.training == "lora" else max(FULL_RATE, learner.learning_rate)
+    own_rate = 0.0 if learner.learning_rate == AUTO else learner.learning_rate
+    rate = LORA_RATE if learner.training == "lora" else max(FULL_RATE, own_rate)
     return Schedule(
         num_rows=num_rows,
         epochs=section.epochs or min(MAX_EPOCHS, math.ceil(MIN_SEEN / num_rows)),

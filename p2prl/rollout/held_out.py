@@ -71,7 +71,7 @@ class Scored(NamedTuple):
 
 
 class HeldOutScorer:
-    """The caller keeps the engine on one version during `score` and `mean_reward`."""
+    """The caller keeps the engine on one version while it is scored."""
 
     def __init__(
         self, context: NodeContext, sampler: Sampler, environment: EnvironmentPort, evaluator: Evaluator
@@ -137,10 +137,13 @@ class HeldOutScorer:
         error = round(scored.score.error, 4)
         self._context.log.info("evaluated", version=str(job.head.version), reward=reward, standard_error=error)
 
-    async def mean_reward(self) -> float:
-        """Return the reward on the recipe's own test set."""
-        completed = await self._complete(await self._sample(None), self._group_size(self._size))
-        return score_of(completed.groups, ()).reward
+    async def score_on_training_prompts(self, count: int) -> Score:
+        """Return the score on prompts that are the same for each version. Raises P2prlError."""
+        assert self._environment.ready is not None
+        indices = self._evaluator.own_prompts(count, self._environment.ready.num_prompts)
+        completed = await self._complete(indices, self._group_size(self._size))
+        await self._check_judge(self._private_control, completed)
+        return score_of(completed.groups, self._recipe.reward.functions)
 
     async def _score_private(self) -> Score | None:
         """Return the score on the prompts that only this node knows, if it checks another learner's versions."""

@@ -482,13 +482,13 @@ class RolloutLoop:
         if (job := self._evaluator.due()) is None:
             return
         self.waiting = self.waiting and "evaluating"
-        with self._evaluator.evaluating(), self._versions.reading(*job.averaged), contextlib.ExitStack() as pin:
+        with self._evaluator.evaluating(), contextlib.ExitStack() as pin:
             pin.enter_context(self._versions.reading(job.head.version))
             await self._evaluate(job, pin)
 
     async def _evaluate(self, job: EvaluationJob, pin: contextlib.ExitStack) -> None:
         log = self._context.log
-        (head, is_cross_check, averaged) = job
+        (head, is_cross_check) = job
         if head.version != self._engine.version:
             await self._wait_for_batches_below(1)  # No running completion may go on with older weights.
         try:
@@ -511,25 +511,17 @@ class RolloutLoop:
             # Save some completions for `p2prl answers --beside`.
             prompts = {group.prompt.index: group.prompt.text for batch in batches for group, _ in batch.groups}
             await keep_evaluated(self._context, self._environment, head.version, groups, prompts, scored.endings)
-            if averaged:
-                await self._evaluate_average(job)
         except (P2prlError, OSError) as error:
             log.warning("evaluation is incomplete", why=str(error)[:200])
 
-    async def _score_again(self, version: Version) -> Score:
+    async def _score_again(self, version: Version, num_training_prompts: int) -> Score:
         """Score a version without reporting it. The next `_start_or_wait` loads the head again before it samples."""
         self.waiting = self.waiting and "evaluating"
         await self._wait_for_batches_below(1)
         async with self._loading:
             await self._load(version)
+            if num_training_prompts:
+                return await self._held_out.score_on_training_prompts(num_training_prompts)
             scored = await self._held_out.score(is_cross_check=False)
         await self._held_out.check(scored)
         return scored.score
-
-    async def _evaluate_average(self, job: EvaluationJob) -> None:
-        """Score the mean weights of the last versions. The next `_start_or_wait` loads the head again before it samples."""
-        await self._wait_for_batches_below(1)  # No running completion may go on with averaged weights.
-        async with self._evaluator.average(job) as (path, name), self._loading:
-            await self._engine.load(path, name)
-            reward = await self._held_out.mean_reward()
-        self._evaluator.averaged(name.step, reward)

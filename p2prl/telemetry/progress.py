@@ -55,8 +55,6 @@ def held_out_text(training: TrainingStatus, start_step: int) -> str:
         parts[0] += f" (from {', and '.join(earlier)})"
     if training.eval_unscored:
         parts.append(f"without {training.eval_unscored:.0%} that could not be scored")
-    if training.eval_average is not None:
-        parts.append(f"{training.eval_average:.3f} with averaged weights")
     for name, (now, before) in (*training.eval_functions.items(), *training.eval_sets.items()):
         if now is not None:
             parts.append(f"{name} {now:.3f}" + ("" if before is None or is_first else f" (from {before:.3f})"))

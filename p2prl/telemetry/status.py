@@ -185,7 +185,6 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     eval_nodes: int = 0  # that measured it
     eval_spread: float = 0.0  # between the highest and the lowest reward that they found
     eval_base: float | None = None  # eval_reward before any training
-    eval_average: float | None = None  # eval_reward of the mean weights of the last versions
     eval_sets: dict[str, tuple[float | None, float | None]] = {}  # rewards on the recipe's sets: now, before training
     reward_functions: dict[str, float | None] = {}  # the mean of each in the last step, in a swarm with reward code
     num_groups: int = 0

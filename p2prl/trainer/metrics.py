@@ -47,6 +47,9 @@ class PartialGradient:
     log_ratios: tuple[tuple[int, float], ...] = ()
     # (a group's lowest reward, its prompt's relative sampling probability)
     lowest: tuple[tuple[float, float], ...] = ()
+    signal: float = 0.0  # See `automatic_rate.Evidence`.
+    # A sum of sparsified gradients has this estimate of the L1 norm that it would have had otherwise; 0.0 if there is none.
+    dense_l1: float | None = None
 
     def divisor(self, per: Per) -> float:
         """Return the number that turns the summed gradient into a mean."""
@@ -79,6 +82,7 @@ def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
         faults=tuple(fault for partial_grad in partial_grads for fault in partial_grad.faults),
         log_ratios=tuple(pair for partial_grad in partial_grads for pair in partial_grad.log_ratios),
         lowest=tuple(pair for partial_grad in partial_grads for pair in partial_grad.lowest),
+        signal=sum(partial_grad.signal for partial_grad in partial_grads),
     )
 
 

@@ -157,7 +157,7 @@ class Optimiser:
         if self._is_schedule_free:  # The lead is less than the sum of all steps, each of which is bounded.
             max_step = 1 / math.sqrt(1 - beta2) + learner.weight_decay * master.abs().max().item()
             # Releases before 0.7 doubled the rate for sparse gradients, and their checkpoints must stay valid.
-            max_step *= 2 * learner.learning_rate
+            max_step *= 2 * learner.highest_rate
             if state["exp_avg"].abs().max() > SLACK * num_versions * max_step:
                 return "its lead is impossible after so few versions"
         elif beta1**2 < beta2:  # In this case, Cauchy-Schwarz bounds the length of a step.

@@ -26,7 +26,8 @@ from p2prl.planning.trainer import saturating_tokens_for
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import FreshEss
-from p2prl.step_records import STEERED_RATE
+from p2prl.step_records import AUTOMATIC_RATE
+from p2prl.trainer.automatic_rate import AutomaticRate, Evidence, next_rate
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.logprobs import (
     TokenLogprobs,
@@ -43,7 +44,6 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import equal_rewards_of, recipe_objective
 from p2prl.trainer.score_step import Pass, scored_step
-from p2prl.trainer.steering import allowed_rate
 from p2prl.trainer.step_size import (
     BatchFacts,
     gradient_factor,
@@ -73,6 +73,7 @@ def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradi
     partial_grad = summary(rows)
     if not partial_grad.num_completions:
         return partial_grad
+    partial_grad = replace(partial_grad, signal=signal_of(rows.batch, recipe))
     if recipe.objective.prox == "recompute":
         rows = recompute_prox(policy, rows, budget)
     if recipe.objective.kl_base:
@@ -180,6 +181,25 @@ def _summed_loss(objective: Objective, section: ObjectiveSection, batch: Batch, 
     return loss, metrics
 
 
+@torch.enable_grad()
+def signal_of(batch: Batch, recipe: Recipe) -> float:
+    """Return how hard the rewards pull at a batch's tokens, for an automatic rate. This needs no model, so no helper can lie.
+
+    The summed loss is taken on-policy, and without the penalties and the exploring, which don't follow the advantages.
+    """
+    section = recipe.objective
+    if not recipe.learner.has_automatic_rate or not batch.live.any():
+        return 0.0
+    logp = batch.behavior_logp.clone().requires_grad_()
+    on_policy = replace(batch, pass_rate=0.0, prox_logp=logp.detach() if section.prox == "recompute" else None)
+    unpenalised = section.model_copy(update={"kl_base": 0.0, "entropy_floor": 0.0})
+    try:
+        loss, _ = _summed_loss(recipe_objective(recipe), unpenalised, on_policy.prepare(), logp)
+    except BatchError:  # The step itself reports this.
+        return 0.0
+    return torch.autograd.grad(loss, logp)[0].abs().sum().item() if loss.requires_grad else 0.0
+
+
 @torch.no_grad()
 def _measure_equal(
     policy: Policy, partial_grad: PartialGradient, rows: Rows, recipe: Recipe, loss_of: LossOf
@@ -200,12 +220,13 @@ def apply_gradient(
     partial_grad: PartialGradient,
     recipe: Recipe,
     on_policy_ess: float,
-    steered_rate: float = 0.0,
+    stated_rate: float = 0.0,
     rate_share: float = 1.0,
 ) -> Step:
     """Make one optimiser step of the merged partial gradient, which is scaled in place.
 
     `on_policy_ess` is the rho of fresh completions; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
+    `stated_rate` is the parent's automatic rate.
     """
     section = recipe.objective
     learner = recipe.learner
@@ -216,19 +237,13 @@ def apply_gradient(
     divisor = partial_grad.divisor(per)
     norm = policy.gradient_norm(partial_grad.gradient) / divisor
     solved_from = section.solved_from(partial_grad.maxima.get("reward_max", 0.0))
-    facts = BatchFacts(
-        num_groups=partial_grad.num_groups,
-        entropy=partial_grad.sums.get("entropy", 0.0),
-        unsolved=unsolved_share(partial_grad.lowest, solved_from),
-        rho=rho,
-        on_policy_ess=on_policy_ess,
-    )
-    allowed = allowed_rate(recipe, steered_rate)
-    size = step_size(recipe, allowed, facts, policy.version.step, policy.optimiser.warmup_factor, rate_share)
+    facts = BatchFacts(unsolved=unsolved_share(partial_grad.lowest, solved_from), rho=rho, on_policy_ess=on_policy_ess)
+    skipped = _reason_to_skip(partial_grad, rho, norm)
+    base = _base_rate(policy, PartialGradient() if skipped else partial_grad, recipe, stated_rate)
+    size = step_size(recipe, base.applied, facts, policy.version.step, policy.optimiser.warmup_factor, rate_share)
     rate = size.rate
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
-    skipped = _reason_to_skip(partial_grad, rho, norm)
     # A zero gradient would lower Adam's second moments, and the relative clip with them.
     is_empty = learner.steady and not norm
     if skipped or is_empty:
@@ -246,14 +261,25 @@ def apply_gradient(
         "skipped": float(bool(skipped)),
         "optimiser_steps": float(policy.optimiser.num_steps),
     }
-    if learner.max_step_kl:
-        used |= {
-            STEERED_RATE: allowed,
-            "schedule_multiplier": size.schedule,
-            "batch_multiplier": size.batch,
-            "entropy_multiplier": size.entropy,
-        }
+    if learner.warmup_steps or learner.versions:
+        used["schedule_multiplier"] = size.schedule
+    if base.stated:
+        used[AUTOMATIC_RATE] = base.stated
     return Step(step_metrics(partial_grad, per) | used, on_policy_ess, skipped)
+
+
+def _base_rate(policy: Policy, partial_grad: PartialGradient, recipe: Recipe, stated: float) -> AutomaticRate:
+    """Return the rate before all factors. A constant one states nothing."""
+    learner = recipe.learner
+    if not learner.has_automatic_rate:
+        return AutomaticRate(stated=0.0, applied=learner.highest_rate)
+    dense_l1 = partial_grad.dense_l1
+    evidence = Evidence(
+        signal=policy.ranks.from_rank_zero(partial_grad.signal),
+        gradient_l1=policy.gradient_l1(partial_grad.gradient) if dense_l1 is None else dense_l1,
+        mean_length=partial_grad.num_tokens / max(1, partial_grad.num_completions),
+    )
+    return next_rate(learner, stated, evidence, policy.version.step - recipe.warm_start_step)
 
 
 def _reason_to_skip(partial_grad: PartialGradient, rho: float, norm: float) -> str:

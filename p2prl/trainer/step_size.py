@@ -10,30 +10,23 @@ from typing import NamedTuple
 
 from p2prl.objectives.ess import lr_multiplier
 from p2prl.recipe import Recipe
-from p2prl.recipe.rates import entropy_limit
-
-MAX_RATE_GROWTH = 1.5  # A grown batch multiplies the rate by at most this, since its rollouts are also staler.
 
 
 class BatchFacts(NamedTuple):
     """What the step size needs to know about a batch."""
 
-    num_groups: int
-    entropy: float  # in nats, summed over all tokens
     unsolved: float  # the share of its prompts
     rho: float  # its effective sample size ratio
     on_policy_ess: float  # the same for on-policy completions
 
 
 class StepSize(NamedTuple):
-    """The rate that the recipe and the brake allow, and the factors on it."""
+    """The recipe's rate or the automatic one, and the factors on it."""
 
-    allowed: float
+    base: float
     staleness: float
     unsolved: float
     schedule: float  # warm-up and decay
-    batch: float
-    entropy: float
     recoveries: float
 
     @property
@@ -42,22 +35,18 @@ class StepSize(NamedTuple):
 
 
 def step_size(
-    recipe: Recipe, allowed: float, facts: BatchFacts, step: int, optimiser_warmup: float = 1.0, rate_share: float = 1.0
+    recipe: Recipe, base: float, facts: BatchFacts, step: int, optimiser_warmup: float = 1.0, rate_share: float = 1.0
 ) -> StepSize:
-    """Return the size of the step after version `step`. A founder's own rate has no brake, and does not follow the batch."""
+    """Return the size of the step after version `step`."""
     objective = recipe.objective
     learner = recipe.learner
     staleness = lr_multiplier(facts.rho, facts.on_policy_ess, objective.step_power)
-    growth = min(facts.num_groups, learner.max_batch) / learner.groups_per_step
-    batch = min(math.sqrt(growth), MAX_RATE_GROWTH) if learner.max_step_kl else 1.0
     warmup = warmup_share(step - recipe.warmup_origin, learner.warmup_steps)
     return StepSize(
-        allowed=allowed,
+        base=base,
         staleness=1.0 if objective.step_size == "none" and staleness > 0 else staleness,
         unsolved=facts.unsolved if objective.step_unsolved else 1.0,
         schedule=optimiser_warmup * warmup * remaining_share(step, learner.versions),
-        batch=batch,
-        entropy=min(1.0, entropy_limit(facts.entropy, recipe) / batch) if learner.max_step_kl and batch else 1.0,
         recoveries=rate_share,
     )
 

@@ -41,7 +41,7 @@ from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.failure import is_device_error, is_out_of_memory
 from p2prl.runtime.memory_files import held_open
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
-from p2prl.trainer import checkpoint, divergence, protocol, steering, warm_start
+from p2prl.trainer import checkpoint, protocol, warm_start
 from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.collate import Rows, collate
 from p2prl.trainer.fresh_ess import measure_on_policy_ess
@@ -93,7 +93,6 @@ class Trainer(RequestServer):
         # This is cleared while a thread reads the optimiser for a checkpoint.
         self._optimiser_is_free = threading.Event()
         self._optimiser_is_free.set()
-        self._window = divergence.Window()
         self._sum = GradientSum(policy, recipe)
         self._next_clip_note_step = 0
 
@@ -158,7 +157,6 @@ class Trainer(RequestServer):
         self._before_change()
         goes_back = version in self._parents  # This happens after a step that was not published.
         self._parents.clear()
-        self._window = divergence.Window()
         restored, faults = checkpoint.restore_newest(self._policy, self._checkpoints, version)
         notes = _warnings(faults)
         if restored is not None:
@@ -295,21 +293,18 @@ class Trainer(RequestServer):
             partial_grad = self._sum.take() if request.is_summed else self._gradient(rows)
             measure = partial(measure_on_policy_ess, policy, step)
             known = (step.on_policy_ess, step.fresh_ess) if step.on_policy_ess else self._retry_on_oom(measure)
-        window, movement = self._measure_movement(rows)
-        choice = steering.choose_rate(self._recipe, step.steered_rate, movement)
         # GPUs may round differently, and all must make the same step.
         on_policy_ess, fresh_ess = self.ranks.from_rank_zero(known)
         with self.ranks.sharing_errors():
             reserving.result()
         self._before_change()
         timestamps.append(time.perf_counter())
-        result = apply_gradient(policy, partial_grad, self._recipe, on_policy_ess, choice.rate, step.rate_share)
-        self._window = window.with_step(result.metrics["lr"])
+        result = apply_gradient(policy, partial_grad, self._recipe, on_policy_ess, step.automatic_rate, step.rate_share)
         # The version has no hash until its weights are written.
         policy.version = Version(step.term, step.parent.step + 1, ZERO_HASH)
         self._parents.append(step.parent)
         timestamps.append(time.perf_counter())
-        result = replace(result, metrics=result.metrics | choice.metrics, fresh_ess=fresh_ess)
+        result = replace(result, fresh_ess=fresh_ess)
         return replace(partial_grad, gradient=[]), result
 
     def _restore(self, weights: DeltaBase, discarded: Step) -> Step:
@@ -317,7 +312,6 @@ class Trainer(RequestServer):
         unwritten = self._policy.version
         self._policy.follow(Path(weights.path), weights.version)
         self._policy.version = unwritten
-        self._window = divergence.Window()
         return replace(discarded, metrics=discarded.metrics | {"lr": 0.0, "skipped": 0.0}, skipped="")
 
     def _imitate(self, request: protocol.Imitate) -> protocol.Imitated:
@@ -330,7 +324,6 @@ class Trainer(RequestServer):
             policy.version = Version(request.term, request.parent.step + 1, ZERO_HASH)
             if not request.number:
                 self._parents.clear()
-                self._window = divergence.Window()
                 policy.reset_optimiser(**warm_start.OPTIMISER)
                 policy.stay()
             warm_start.apply_clipped(policy, gradient, request.rate)
@@ -348,15 +341,6 @@ class Trainer(RequestServer):
     def _open_snapshot(self, path: str, stack: contextlib.ExitStack) -> Path:
         with self.ranks.sharing_errors():
             return Path(path) if self.ranks.number else stack.enter_context(held_open(Path(path)))
-
-    def _measure_movement(self, rows: Rows) -> tuple[divergence.Window, steering.Movement | None]:
-        if not steering.is_measured(self._recipe, self._policy.version.step):
-            return divergence.Window(), None
-        window = self._window
-        # With this reset, a probe that no longer fits into memory fails only one step.
-        self._window = divergence.Window()
-        window, movement = self._retry_on_oom(partial(divergence.advance, window, self._policy, rows))
-        return window, self.ranks.from_rank_zero(movement)
 
     def _reserve(self, snapshot: Path) -> None:
         """Allocate the snapshot during the gradient, so that a full disk fails the step before it changes anything."""

@@ -32,7 +32,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.database import Database
 from p2prl.runtime.memory_files import MemoryFiles
-from p2prl.step_records import Recoveries, StepReport
+from p2prl.step_records import MAX_PUBLIC_RECOVERIES, Recoveries, StepReport
 from p2prl.versions.chain import publish_plan, retention
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import decode_stored_manifest, step_row
@@ -248,7 +248,9 @@ class Versions:
         recipe = self._context.recipe
         head = self.manifest(self.head_id)
         metrics = head.metrics if head and recipe.undoes_collapses else {}
-        return Recoveries.of(metrics, self.head.step, recipe.parent.recoveries)
+        stated = Recoveries.of(metrics, self.head.step, recipe.parent.recoveries)
+        count = min(stated.count, recipe.parent.recoveries + MAX_PUBLIC_RECOVERIES)
+        return msgspec.structs.replace(stated, count=count) if recipe.learner.founder else stated
 
     @property
     def restart_step(self) -> int:

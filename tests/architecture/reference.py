@@ -12,6 +12,7 @@ from pydantic.fields import FieldInfo
 
 from p2prl.config import NodeConfig
 from p2prl.recipe import Recipe
+from p2prl.recipe.outdated import UNUSED_KEYS
 from p2prl.recipe.trl_settings import COUNTERPARTS
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference.md"
@@ -66,6 +67,8 @@ def tables(model: type[BaseModel], path: str = "") -> Iterator[str]:
     rows = []
     inner = []
     for name, field in model.model_fields.items():
+        if path + name in UNUSED_KEYS:
+            continue
         key = field.alias or name
         if is_section(field.annotation):
             inner += [f"### `[{path}{key}]`", *tables(field.annotation, f"{path}{key}.")]

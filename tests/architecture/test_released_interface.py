@@ -20,6 +20,7 @@ REMOVED = """
     p2prl.recipe:Recipe.pool_sizes p2prl.recipe:Recipe.group_sizes p2prl.recipe:Recipe.weighs_pools
     p2prl.recipe:Recipe.max_pool_multiple p2prl.recipe:Recipe.has_sharing_formats p2prl.recipe:Recipe.replays_steps
     p2prl.recipe:SamplingSection.num_kept p2prl.recipe:SamplingSection.is_dictated p2prl.recipe:WeightsSection
+    p2prl.recipe:Recipe.batch_scale p2prl.recipe:LearnerSection.has_brake
     p2prl.records:Group.teaches p2prl.rollout.messages:Setup.most_batch_tokens
 """.split()
 REMOVED_ARGUMENTS = {
@@ -30,9 +31,9 @@ REMOVED_ARGUMENTS = {
 }
 RENAMED = {
     "maker": "worker", "makers": "workers", "allowance": "quota", "new_allowance": "new_quota", "rho_on": "on_policy_ess",
-    "group_answers": "group_sizes", "Lot": "WorkUnit", "LotRequest": "WorkUnitRequest",
+    "group_answers": "group_sizes", "Lot": "WorkUnit", "LotRequest": "WorkUnitRequest", "steered_rate": "automatic_rate",
 }  # fmt: skip
-REMOVED_FROM_SURFACE = {"wire", "weights.codec", "rollout.adapters", "HeldLots", "invite_is_whole"}
+REMOVED_FROM_SURFACE = {"wire", "weights.codec", "rollout.adapters", "HeldLots", "invite_is_whole", "eval_average"}
 REMOVED_FROM_SURFACE |= {
     "p2prl_audits",
     "p2prl_buffer_dropped_groups",

@@ -29,11 +29,9 @@ SETTINGS = {
     "learner.training": "lora",
     "learner.optimiser": "adamw",
     "learner.learning_rate": 5e-3,
-    "learner.max_step_kl": 10.0,
     "learner.groups_per_step": 16,
     "eval.every": 14,
     "eval.prompts": 32,
-    "eval.average": 1,
 }
 FACTORS = ("steered_lr", *(f"{name}_multiplier" for name in ("lr", "unsolved", "schedule", "batch", "entropy")))
 

@@ -188,7 +188,7 @@ def train_to(last, recipe=None):
 
 def test_a_ranking_is_left_to_learn_and_the_advised_measure_gives_a_verdict():
     task = {"train": rows("w4"), "test": rows("w4", count=24, first=130), "rewards": [wins, accuracy]}
-    settings = QUICK | {"learner.max_step_kl": 10, "learner.last_version": 16, "reward.weights": [1, 0]}
+    settings = QUICK | {"learner.last_version": 16, "reward.weights": [1, 0]}
     node = train_to(16, make(settings, model=markov_model({START: {4: 1, 5: 1}}), **task))
     report = node.report()
     finding = next(each for each in report.findings if each.code == "reward_relative")

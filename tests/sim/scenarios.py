@@ -294,7 +294,10 @@ class Learning(msgspec.Struct, frozen=True):
     tool_turns: int = 0  # with any, the recipe has tools, whose episodes the scorers host
     batch_growth: int = NEW_RECIPE.learner.batch_growth
     counts_rows: bool = NEW_RECIPE.learner.counts_rows
-    max_step_kl: float = NEW_RECIPE.learner.max_step_kl
+    # These two give an automatic rate as 0.9.0 wrote it, since what a stored scenario does depends on the swarm's id.
+    learning_rate: float = 1.2e-3
+    max_step_kl: float = 10.0
+    undoes_collapses: bool = True
     num_demonstrations: int = 0
 
 

@@ -35,6 +35,7 @@ class Collapsing:
     """
 
     swarm: Swarm
+    error = NOISE / 2
 
     def __init__(self) -> None:
         self._by_weights: dict[bytes, float] = {}
@@ -62,11 +63,12 @@ def scripted_scores(scoring: Scoring = score_of):
 
     def scripted(score, version):
         if isinstance(scoring, Collapsing):  # A few prompts would leave every collapse in doubt.
-            return Score(scoring(version), NOISE / 2, unscored=score.unscored)
+            return Score(scoring(version), scoring.error, unscored=score.unscored)
         return replace(score, reward=scoring(version))
 
-    async def scripted_again(loop, version):
-        return scripted(await score_again(loop, version), version)
+    async def scripted_again(loop, version, num_training_prompts):
+        score = scripted(await score_again(loop, version, num_training_prompts), version)
+        return replace(score, error=score.error / 2) if num_training_prompts else score
 
     def scripted_report(evaluator, version, score):
         return report(evaluator, version, scripted(score, version))
@@ -89,7 +91,7 @@ def false_recoveries(swarm: Swarm, scoring: Scoring) -> Iterator[str]:
     for each in swarm.chain():
         version, metrics = each.manifest.version, each.manifest.metrics
         weights[version.step] = version.hash
-        if steps and metrics["lr"] != recipe.learner.learning_rate / 2 ** len(steps):
+        if steps and metrics["lr"] != recipe.learner.highest_rate / 2 ** len(steps):
             yield f"{version} has a rate of {metrics['lr']} after {len(steps)} recoveries"
         if steps and any(swarm.recorder.made[group.id].step < steps[-1] for group in each.groups):
             yield f"{version} was trained on rollouts from before the recovery"

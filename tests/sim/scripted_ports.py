@@ -416,8 +416,7 @@ class LearnerScript(RequestServer):
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
         metrics["equal_reward_groups"] = sum(not group.has_advantage for group in step.groups)
         metrics["tokens"] = num_tokens
-        if self._recipe.learner.max_step_kl:
-            metrics["lr"] = self._recipe.learner.learning_rate * step.rate_share
+        metrics["lr"] = self._recipe.learner.highest_rate * step.rate_share
         if step.term > step.parent.term > 0:
             metrics["optimiser_steps"] = self._num_steps
         return StepReport(

@@ -175,9 +175,9 @@ def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
 
 def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
     """Return warnings about settings that may not work on other machines, or that train poorly."""
-    from p2prl.operations.inputs.model_checks import rule_warnings
+    from p2prl.models.lora_rule import targets_warning
 
-    warnings = rule_warnings(home, loaded)
+    warnings = [warning] if (warning := targets_warning(loaded.learner)) else []
     if loaded.model.source.startswith("folder:") and not loaded.model.files:
         warnings.append(
             "the model is a folder of this machine, which every node needs at the same path. Members get that of a recipe "

@@ -1,11 +1,12 @@
 """Builds findings, and the commands that they advise. Pure."""
 
 import shlex
+from statistics import median
 
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts
 from p2prl.evaluation.diagnosis.trends import mean
 from p2prl.evaluation.levels import Doubt
-from p2prl.step_records import MAX_HALVINGS
+from p2prl.step_records import AUTOMATIC_RATE, MAX_HALVINGS
 from p2prl.telemetry.report import Finding
 
 EARLY_STEPS = 20
@@ -43,16 +44,27 @@ def before(run: RunFacts, first_step: int) -> str:
 
 
 def lower_rate(run: RunFacts, first_step: int) -> str:
-    """A fixed rate that breaks a model at once, even within its warm-up, is too high by far. A default rate is not."""
+    """A constant rate that breaks a model at once, even within its warm-up, is too high by far. An automatic one is not."""
     learner = run.recipe.learner
     is_early = first_step - run.recipe.start.step <= EARLY_STEPS
-    if learner.max_step_kl and not learner.has_brake:
+    if learner.has_automatic_rate:
         share = 1 / (3 if is_early else 2)
     else:
         num_steps = max(1, first_step - run.recipe.warmup_origin)
         share = min(1.0, num_steps / max(1, learner.warmup_steps)) / (50 if is_early else 2)
+    return share_of_rate(run, share)
+
+
+def share_of_rate(run: RunFacts, share: float) -> str:
+    """Return the setting of a constant rate, as a share of the run's usual one."""
+    learner = run.recipe.learner
+    rate = learner.highest_rate
+    if learner.has_automatic_rate:
+        applied = [step.get("lr") for step in run.steps if step.get("lr") > 0]
+        stated = [step.get(AUTOMATIC_RATE) for step in run.steps if step.get(AUTOMATIC_RATE) > 0]
+        rate = min(rate, median(stated or applied or [learner.cautious_rate]))
     share /= 2 ** min(MAX_HALVINGS, run.recipe.parent.recoveries + len(run.recoveries))
-    return f"learner.learning_rate={share * learner.learning_rate:.2g}"
+    return f"learner.learning_rate={share * rate:.2g}"
 
 
 def more_entropy(run: RunFacts) -> list[str]:

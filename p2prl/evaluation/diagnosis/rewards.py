@@ -6,14 +6,14 @@ from statistics import fmean, stdev
 
 from p2prl.evaluation import ranking
 from p2prl.evaluation.details import TOTAL, set_column
-from p2prl.evaluation.diagnosis.advice import before, checked_first, finding, go_on, lower_rate
+from p2prl.evaluation.diagnosis.advice import before, checked_first, finding, go_on, lower_rate, share_of_rate
 from p2prl.evaluation.diagnosis.facts import RunFacts
 from p2prl.evaluation.diagnosis.trends import Fall, score_fall, training_change, training_fall
 from p2prl.evaluation.paired import difference, pooled_difference
 from p2prl.evaluation.ranking import CLEAR_ERRORS, sign_of
 from p2prl.runtime.text import quote
 from p2prl.step_records import FUNCTION_REWARD
-from p2prl.telemetry.report import Finding
+from p2prl.telemetry.report import Finding, ScoreChange
 
 LARGE_SHARE = 0.2
 SMALL_GAIN = 0.02
@@ -25,7 +25,7 @@ def _recoveries(run: RunFacts) -> Iterator[Finding]:
         told = ", and ".join(
             f"version {each.step} went back to the weights of version {each.restored_step}" for each in run.recoveries
         )
-        message = f"the run has recovered from a collapse by itself: {told}. Each recovery halves the highest rate"
+        message = f"the run has recovered from a collapse by itself: {told}. Each recovery halves the learning rate"
         yield finding("recovered", run.recoveries[0].step, message, "see how it has gone on with {}", "p2prl report")
 
 
@@ -63,6 +63,19 @@ def _held_out_fall(run: RunFacts) -> Iterator[Finding]:
         fix = f"save that with `p2prl export DIR {option}`. The founder can go back to it at a lower rate with {{}}"
         command = go_on(run, lower_rate(run, fall.first_step), start=option)
     yield finding("score_collapsed", fall.first_step, f"{message}. {best}", checked_first(doubt, fix), command)
+
+
+def became_worse(run: RunFacts, change: ScoreChange) -> Finding:
+    """Explain a report's verdict. A running node tests for a fall again and again, so its own findings need a larger one."""
+    first = max(run.recipe.start.step, run.recipe.warm_start_step)
+    option = _best(run)[1] if len(run.scores) > 1 else f"--version {first}"
+    return finding(
+        "score_fell",
+        first + 1,
+        f"the model has probably become worse: the {change.measure} went from {change.before:.3g} to {change.after:.3g}",
+        "if it stays there, the founder can go back at a lower rate with {}",
+        go_on(run, share_of_rate(run, 1 / 2), start=option),
+    )
 
 
 def _training_collapse(run: RunFacts) -> Iterator[Finding]:

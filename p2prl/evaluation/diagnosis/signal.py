@@ -5,7 +5,14 @@ from itertools import pairwise, takewhile
 from statistics import fmean
 
 from p2prl.evaluation.details import TOTAL
-from p2prl.evaluation.diagnosis.advice import WITH_DEMONSTRATIONS, finding, go_on, more_entropy, more_room
+from p2prl.evaluation.diagnosis.advice import (
+    WITH_DEMONSTRATIONS,
+    finding,
+    go_on,
+    more_entropy,
+    more_room,
+    share_of_rate,
+)
 from p2prl.evaluation.diagnosis.completions import CUT, MIN_GROUPS
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts, Step
 from p2prl.evaluation.diagnosis.trends import first_above, mean, training_change
@@ -141,7 +148,7 @@ def _clipping(run: RunFacts) -> Iterator[Finding]:
             f"{mean(clipped, 'clip_fraction'):.0%} of each batch is clipped and teaches nothing, because the model has "
             "changed too much since its rollouts were generated",
             "the founder can look up the causes of staleness in the status, or lower the rate with {}",
-            go_on(run, f"learner.learning_rate={run.recipe.learner.learning_rate / 2:.2g}"),
+            go_on(run, share_of_rate(run, 1 / 2)),
         )
 
 

@@ -7,6 +7,9 @@ A validator is a learner on the founder's newest roster that evaluates another l
 gossips its result as an `Opinion`. One validator's suspicion only raises a notice. After CONCLUSIVE_AFTER suspect versions
 in a row, its opinion is conclusive: all learners store and repeat it until the founder names a version to resume from. So
 all nodes reach the same result, whatever they heard first, whenever they joined, and also after a restart.
+
+An honest leader can collapse a model too. So while its scores are true, it gets time to undo the run's first collapse
+itself (`recovery.py`).
 """
 
 import asyncio
@@ -30,6 +33,7 @@ TOPIC = "opinion"
 PUBLISH_EVERY_S = 10.0
 EXPIRES_S = 600.0  # for opinions that are not conclusive
 CONCLUSIVE_AFTER = 3  # consecutive suspect versions
+GRACE = 3  # The first collapse with true scores may last for so many more.
 MIN_VALIDATORS = 2
 NOTICE = "doubtful_versions"
 STOPPED = "stopped_learner"
@@ -124,7 +128,14 @@ class CrossCheck:
             others = (opinion for opinion, _ in self._newest.values() if opinion.judge != learner)
             best = max(others, key=lambda opinion: opinion.agreed_step, default=None)
             good = (best.agreed, best.agreed_step) if best else (roster.go_on_from, 0)
-        return Opinion(context.me, learner, len(scores.suspects), last.reward, *good, roster.since)
+        return Opinion(context.me, learner, self._num_doubtful(), last.reward, *good, roster.since)
+
+    def _num_doubtful(self) -> int:
+        suspects = self._store.scores.suspects
+        if not suspects or any(each.is_hidden for each in suspects) or not self._context.recipe.undoes_collapses:
+            return len(suspects)
+        is_first = not 0 < self._versions.recoveries_so_far.last_step <= suspects[0].head.version.step
+        return max(1, len(suspects) - GRACE) if is_first else len(suspects)
 
     def _on_opinion(self, publisher: str, data: bytes) -> None:
         opinion = codec.verify_record(data, Opinion, self._context.swarm, owner=lambda record: record.judge).record

@@ -5,10 +5,8 @@ a swarm with a founder, learners also evaluate versions to check the leader: see
 evaluates only versions whose weights it has. Scores from new peers, which have few verified groups, are ignored.
 """
 
-import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Annotated, NamedTuple
 
 from blake3 import blake3
@@ -24,7 +22,6 @@ from p2prl.evaluation.scores import Head, Measurement
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.leadership.store import Leadership
-from p2prl.models.average import write_average
 from p2prl.peers.store import Peers
 from p2prl.records import MAX_REWARD_FUNCTIONS, EncodedDetails, Name, Version, Wire
 from p2prl.runtime import codec
@@ -55,13 +52,11 @@ class ScoreReport(Wire, frozen=True):
 class EvaluationJob(NamedTuple):
     """An evaluation that this node must run.
 
-    `is_cross_check`: the score only serves this node's check of the learner, and is not reported. `averaged`: versions
-    whose mean weights are evaluated too.
+    `is_cross_check`: the score only serves this node's check of the learner, and is not reported.
     """
 
     head: Head
     is_cross_check: bool
-    averaged: tuple[Version, ...] = ()
 
 
 class Evaluator:
@@ -142,24 +137,7 @@ class Evaluator:
         cross_checks = self._is_validator and (scores.needs_cross_check(due.version) or scores.is_last(due.version))
         if not self._versions.has_state(due.version) or not (is_ours or cross_checks):
             return None
-        averaged = tuple(filter(self._versions.has_state, scores.to_average(due.version.step)))
-        has_average = leadership.leads and len(averaged) > 1 and averaged[-1] == due.version
-        return EvaluationJob(due, not is_ours, averaged if has_average else ())
-
-    @asynccontextmanager
-    async def average(self, job: EvaluationJob) -> AsyncIterator[tuple[Path, Version]]:
-        """Give a file with the mean weights of the job's versions, and a name for an engine to load it under."""
-        path = self._versions.files.stage(self._versions.max_bytes)
-        last = job.head.version
-        try:
-            name = await asyncio.to_thread(write_average, [*map(self._versions.state_path, job.averaged)], path)
-            yield path, Version(last.term, last.step, name)
-        finally:
-            self._versions.files.unstage(path)
-
-    def averaged(self, step: int, reward: float) -> None:
-        """Record the reward of the averaged weights from `average`."""
-        self._store.take_average(step, reward)
+        return EvaluationJob(due, not is_ours)
 
     @property
     def _is_validator(self) -> bool:
@@ -193,12 +171,13 @@ class Evaluator:
 
         The held-out prompts are public, so a leader could publish weights that fail on all others.
         """
-        if not self._is_validator:
-            return []
+        return self.own_prompts(self._context.recipe.eval.prompts, num_prompts) if self._is_validator else []
+
+    def own_prompts(self, count: int, num_prompts: int | None) -> list[int]:
+        """Return training prompts that no other node can predict."""
         context = self._context
         secret = context.identity.sign(b"p2prl private prompts 1\0" + context.swarm).hex()
-        numbers = range(context.recipe.eval.prompts)
-        return [prompt_index(secret, self._versions.base, number, num_prompts) for number in numbers]
+        return [prompt_index(secret, self._versions.base, number, num_prompts) for number in range(count)]
 
     def cross_check(self, head: Head, score: Score, private: Score | None, reward_range: tuple[float, float]) -> None:
         """Hold another learner's version against this node's own score, unless lost completions leave it in doubt.

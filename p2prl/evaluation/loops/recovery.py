@@ -1,7 +1,10 @@
 """Lets the leader undo a collapse of the held-out score, by publishing the best weights again as the next version.
 
 The published scores only raise a suspicion. The leader's own engine then scores the best version and the head, one right
-after the other. So neither a member's false scores nor a change in the judge can cause a recovery.
+after the other. So neither a member's false scores nor a change in the judge can cause a recovery. A leader without an
+engine waits for more scores instead, and requires that the rewards of its own batches have fallen too.
+
+In a public swarm, the leader undoes only the run's first collapse if other learners could stop it for a further one.
 
 The score must be absolute (`evaluation/levels.py`), since a ranking's level falls as the model improves. The restored version
 is a verified ancestor of a valid head, and thus never one that the owner has revoked.
@@ -10,6 +13,7 @@ is a verified ancestor of a valid head, and thus never one that the owner has re
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
+from statistics import fmean
 from typing import NamedTuple
 
 from p2prl.core.context import NodeContext
@@ -17,10 +21,12 @@ from p2prl.errors import P2prlError, StoreError
 from p2prl.evaluation import collapse
 from p2prl.evaluation.best import find_best, find_kept
 from p2prl.evaluation.curves.curve_table import Source
+from p2prl.evaluation.loops.cross_check import MIN_VALIDATORS
 from p2prl.evaluation.results import Score
 from p2prl.evaluation.store import EvaluationStore
+from p2prl.peers.store import Peers
 from p2prl.records import Hash, Version
-from p2prl.step_records import RESTORED_STEP, STEERED_RATE, DeltaBase
+from p2prl.step_records import AUTOMATIC_RATE, RESTORED_STEP, DeltaBase
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 from p2prl.versions.weight_files import why_state_invalid
@@ -29,6 +35,12 @@ MAX_PAUSE = 16  # A suspicion that the leader can't confirm is checked again aft
 NEAR_SHARE = 0.25  # A version that lacks at most this share of the run's gain is as good as the best one.
 PATIENCE = 8  # If no peer supplies the best version for so many evaluations, the best one that is here will do.
 RECENT = 32  # The newest scores are looked for among so many scheduled evaluations.
+UNSCORED_EVALUATIONS = 4  # A leader without an engine waits until so many in a row show a collapse.
+MORE_PROMPTS = 4  # Held-out scores that leave a collapse in doubt are followed by this multiple of training prompts.
+MAX_MORE_PROMPTS = 1024
+
+# This scores a version on so many training prompts, or with 0 on the held-out ones.
+Scorer = Callable[[Version, int], Awaitable[Score]]
 
 
 class Target(NamedTuple):
@@ -46,9 +58,10 @@ class Restoration(NamedTuple):
 
 class CollapseRecovery:
     def __init__(
-        self, context: NodeContext, versions: Versions, weights: WeightsFetcher, store: EvaluationStore
+        self, context: NodeContext, peers: Peers, versions: Versions, weights: WeightsFetcher, store: EvaluationStore
     ) -> None:
         self._context = context
+        self._peers = peers
         self._versions = versions
         self._weights = weights
         self._store = store
@@ -58,7 +71,7 @@ class CollapseRecovery:
         self._pause = 1
         self.lacks_best = False  # Whether this node should fetch the best version, to undo a collapse.
 
-    async def examine(self, score: Callable[[Version], Awaitable[Score]]) -> None:
+    async def examine(self, score: Scorer | None = None) -> None:
         """Look at any new evaluation, and check a collapse with the engine's `score`. Only the leader calls this."""
         recipe = self._context.recipe
         store = self._store
@@ -66,27 +79,32 @@ class CollapseRecovery:
             return
         self._examined = store.history
         try:
-            if target := self._suspicion():
+            target = self._suspicion(UNSCORED_EVALUATIONS if score is None else collapse.NUM_EVALUATIONS)
+            if target and score:
                 await self._check(target, score)
+            elif target and self._training_shows(target):
+                await self._provide(target.version)
+                self._confirmed = target
+                self._context.log.info("the score has collapsed", best_step=target.version.step)
         except (P2prlError, OSError) as error:
             self._context.log.warning("a collapse of the score can't be checked", why=str(error)[:200])
 
-    def _suspicion(self) -> Target | None:
+    def _suspicion(self, num_evaluations: int) -> Target | None:
         recipe = self._context.recipe
         versions = self._versions
         scores = {step: each for step, each in self._store.history.reliable().items() if step >= recipe.warm_start_step}
         values = {step: collapse.deciding_value(recipe, score) for step, score in scores.items()}
         peak = max(values, key=values.__getitem__, default=None)
         self.lacks_best = False
-        if peak is None or self._store.doubt():
+        if peak is None or self._store.doubt() or self._is_left_to_validators():
             return None
         first = self._first_score()
         latest = self._latest_scores(after=max(peak, versions.recoveries_so_far.last_step))
 
         def has_lasted(count: int) -> bool:
-            return len(latest) >= count and collapse.has_collapsed(recipe, first, scores[peak], latest[-count:])
+            return len(latest) >= count and collapse.may_have_collapsed(recipe, first, scores[peak], latest[-count:])
 
-        if not has_lasted(collapse.NUM_EVALUATIONS):
+        if not has_lasted(num_evaluations):
             self._pause = 1
             self._next_check_step = 0
             return None
@@ -103,6 +121,25 @@ class CollapseRecovery:
         may_restore = versions.recoveries_so_far.allows(values[best.step])
         return Target(best, values[best.step], versions.head_id) if is_due and may_restore else None
 
+    def _is_left_to_validators(self) -> bool:
+        online = set(self._context.rosters.learners()) & self._peers.infos().keys() - {self._context.me}
+        return bool(self._versions.recoveries_so_far.last_step) and len(online) >= MIN_VALIDATORS
+
+    def _training_shows(self, target: Target) -> bool:
+        """Whether the latest batches, which this node has scored itself, have lost half as much as the published scores."""
+        scores = self._store.history.reliable()
+        best = scores[target.version.step].reward
+        loss = best - self._latest_scores(after=target.version.step)[-1].reward
+        before = max([best, *self._training_reward(until=target.version.step)])
+        return any(reward < before - loss / 2 for reward in self._training_reward(until=self._versions.head.step))
+
+    def _training_reward(self, until: int) -> list[float]:
+        """Return the mean reward of the steps between two evaluations, or nothing if none is known."""
+        first = max(until - self._context.recipe.eval.every, self._context.recipe.warm_start_step) + 1
+        rows = (row.record.metrics for row in self._store.table.between(first, until))
+        rewards = [metrics["reward"] for metrics in rows if "reward" in metrics]
+        return [fmean(rewards)] if rewards else []
+
     def _first_score(self) -> Score:
         """The gain of a warm start is no part of what a collapse can lose, and no recovery undoes it."""
         first_step = self._context.recipe.warm_start_step
@@ -115,7 +152,7 @@ class CollapseRecovery:
         recent = self._store.table.history(max(after + 1, last - RECENT * section.every), last, len(section.sets))
         return [score for score in recent.scores.values() if score.is_reliable(self._store.history.usually_unscored)]
 
-    async def _check(self, target: Target, score: Callable[[Version], Awaitable[Score]]) -> None:
+    async def _check(self, target: Target, score: Scorer) -> None:
         """The best version comes first: a judge that returns between the two scores then favours the head."""
         recipe = self._context.recipe
         head = self._versions.head
@@ -124,10 +161,16 @@ class CollapseRecovery:
         self._pause = min(2 * self._pause, MAX_PAUSE)
         with self._versions.reading(head, target.version):
             await self._provide(target.version)
-            best = await score(target.version)
-            newest = await score(head)
+            best = await score(target.version, 0)
+            newest = await score(head, 0)
+            min_loss = collapse.loss_of_collapse(recipe, first, best, [newest])
+            is_in_doubt = collapse.has_lost(recipe, best, newest, min_loss / 2, num_errors=0.0)
+            if is_in_doubt and not collapse.has_lost(recipe, best, newest, min_loss):
+                num_prompts = min(MORE_PROMPTS * recipe.eval.prompts, MAX_MORE_PROMPTS)
+                best = await score(target.version, num_prompts)
+                newest = await score(head, num_prompts)
         are_reliable = all(each.is_reliable(self._store.history.usually_unscored) for each in (best, newest))
-        has_collapsed = are_reliable and collapse.has_collapsed(recipe, first, best, [newest])
+        has_collapsed = are_reliable and collapse.has_lost(recipe, best, newest, min_loss)
         is_confirmed = has_collapsed and not self._store.doubt()  # Scoring these two may have shown a ranking.
         self._confirmed = target if is_confirmed else None
         self._context.log.info(
@@ -163,9 +206,10 @@ class CollapseRecovery:
             return before.in_metrics()
         step = restoration.weights.version.step
         after = before.after_restoring(self._versions.head.step + 1, restoration.score)
-        # The brake goes back too, since its latest measurements are those of a broken policy.
-        rate = self._store.table.get(step).record.metrics.get(STEERED_RATE, self._context.recipe.learner.learning_rate)
-        return after.in_metrics() | {RESTORED_STEP: float(step), STEERED_RATE: rate}
+        # The automatic rate goes back too, since its latest measurements are those of a broken policy.
+        rate = self._store.table.get(step).record.metrics.get(AUTOMATIC_RATE, 0.0)
+        is_automatic = self._context.recipe.learner.has_automatic_rate
+        return after.in_metrics() | {RESTORED_STEP: float(step)} | ({AUTOMATIC_RATE: rate} if is_automatic else {})
 
     def _is_current(self, target: Target) -> bool:
         versions = self._versions

@@ -282,7 +282,6 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
         eval_nodes=evaluation.num_nodes if evaluation else 0,
         eval_spread=evaluation.spread if evaluation else 0.0,
         eval_base=base.reward if base else None,
-        eval_average=evaluations.average,
         eval_sets={each.title: both for each, both in zip(stores.context.recipe.eval.sets, sets, strict=True)},
         reward_functions={name: metrics.get(FUNCTION_REWARD + name) for name in stores.context.recipe.reward.functions},
         num_groups=stores.versions.num_groups,

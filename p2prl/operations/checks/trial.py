@@ -22,18 +22,15 @@ from p2prl.evaluation.ranking import is_penalty
 from p2prl.evaluation.results import Score
 from p2prl.evaluation.summary import flat_function_warnings, join_by_prompt, score_of
 from p2prl.evaluation.symptoms import are_solved, is_cut_harmless
-from p2prl.models.shape import find_shape
 from p2prl.operations.checks.reward_baselines import reward_exploits
 from p2prl.operations.consent import require_consent
 from p2prl.operations.defaults.draft import Choice
 from p2prl.operations.defaults.explanations import recall_choices, remember_choices
-from p2prl.operations.defaults.training_choice import FOLLOWS_BATCH, changes_rate, rate_for_batch
 from p2prl.operations.document import set_values
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
 from p2prl.operations.upgrade import upgraded
 from p2prl.recipe import Recipe
-from p2prl.recipe.rates import why_this_rate
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
@@ -101,7 +98,7 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
     shares = {size: signal_share(groups, size) for size in SIZES}
     # A warm start changes both the rewards and the lengths, so the base model says nothing about the settings.
     is_judged = not recipe.warm_start.hash
-    proposals = propose(recipe, groups, shares, find_shape(recipe.model.source, home.models).size) if is_judged else []
+    proposals = propose(recipe, groups, shares) if is_judged else []
     if request.writes:
         written = changes(recipe, proposals)
         write_into(Path(request.recipe), written)
@@ -202,9 +199,7 @@ def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> 
     return 0.0 if both and is_cut_harmless(recipe, fmean(cut), both, fmean(solved)) else fmean(cut)
 
 
-def propose(
-    recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]], shares: dict[int, float], num_parameters: int
-) -> list[Proposal]:
+def propose(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]], shares: dict[int, float]) -> list[Proposal]:
     """Return the settings that the trial supports, including those that the recipe has already."""
     size, why = _group_size(recipe, shares)
     proposals = [Proposal("sampling.group_size", size, why)]
@@ -222,13 +217,7 @@ def propose(
             length = 2 * p99_length
             why = f"{why}, and room for more costs memory"
         proposals.append(Proposal("sampling.max_new_tokens", length, why))
-    proposed = with_sampling(recipe, group_size=size, max_new_tokens=length)
-    if changes_rate(proposed, recipe) and (rate := rate_for_batch(proposed, recipe, num_parameters)):
-        return [*proposals, Proposal("learner.learning_rate", rate, FOLLOWS_BATCH)]
-    return [
-        *proposals,
-        Proposal("learner.learning_rate", recipe.learner.learning_rate, why_this_rate(recipe, num_parameters)),
-    ]
+    return proposals
 
 
 def _group_size(recipe: Recipe, shares: dict[int, float]) -> tuple[int, str]:

@@ -26,7 +26,7 @@ def affordable_size(recipe: Recipe, held_out: tuple[int, float] | None) -> tuple
     section = recipe.eval
     tokens = max(1.0, USED_ROOM * recipe.sampling.max_new_tokens)
     group = prompt_tokens * (1 + TRAINING_COST) + recipe.sampling.group_size * tokens * (DECODING_COST + TRAINING_COST)
-    num_passes = 1 + len(section.sets) + (section.average > 1)
+    num_passes = 1 + len(section.sets)
     budget = section.every * recipe.learner.groups_per_step * group * MAX_SHARE / (1 - MAX_SHARE) / num_passes
     most = section.prompts * whole_groups(recipe, EVAL_COMPLETIONS)[1]
     affordable = int(budget / (prompt_tokens + DECODING_COST * tokens))

@@ -15,7 +15,7 @@ FIRST_TO_CHANGE = """\
 # What you may want to change first (`p2prl recipe show FILE` explains every value):
 #   sampling.max_new_tokens   leaves room for a right answer, and should not leave much more
 #   learner.last_version      ends the run; without it, the run goes on until you stop it
-#   learner.learning_rate     can be halved if the score falls; twice a good rate can make a run collapse
+#   learner.learning_rate     needs no tuning as "auto"; a number makes it constant
 """
 
 

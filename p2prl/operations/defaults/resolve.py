@@ -20,6 +20,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import PLAIN_VALUES
+from p2prl.recipe.sections import AUTO
 
 
 class Rule(NamedTuple):
@@ -33,34 +34,42 @@ def _learner(names: str) -> tuple[str, ...]:
 
 _BATCH = _learner("groups_per_step longest_wait_s max_in_flight micro_batch_tokens")
 _KIND = _learner("training lora.rank gradient_checkpointing compute committee part_share batch_growth")
-_RATE = _learner("learning_rate max_step_kl warmup_steps")
+_UNUSED_KEYS = Rule(training_rules.unused_keys, _learner("learning_rate"))
+_GIVEN_RATE = Rule(training_rules.given_rate, ())
+_RATE_OF_WARM_START = Rule(training_rules.rate_of_warm_start, ("warm_start.learning_rate",))
 _END = Rule(task_rules.end, _learner("last_version counts_rows"))
 _EVALUATION_SIZE = Rule(task_rules.evaluation_size, ("eval.prompts", "eval.completions"))
 
 BEFORE_MODEL = (
+    _UNUSED_KEYS,
     Rule(training_rules.objective, ("objective",)),
     Rule(training_rules.optimiser, _learner("optimiser")),
     Rule(training_rules.plain_values, tuple(PLAIN_VALUES)),
     Rule(training_rules.long_runs, _learner("screening surplus checkpoint_every")),
     Rule(task_rules.lengths, ("sampling.max_new_tokens", "environment.max_turns", "environment.max_given_tokens")),
-    Rule(task_rules.evaluation_interval, ("eval.every", "eval.average")),
+    Rule(task_rules.evaluation_interval, ("eval.every",)),
     Rule(training_rules.batch_and_cards, (*_KIND, *_BATCH)),
 )
 # `new_recipe` puts a rule between these two that prepares the model, whose files these rules read.
 AFTER_MODEL = (
     Rule(training_rules.kind_of_training, (*_KIND, *_BATCH)),
-    Rule(training_rules.rate, _RATE),
+    Rule(training_rules.rate, _learner("learning_rate warmup_steps")),
+    _GIVEN_RATE,
+    _RATE_OF_WARM_START,
     _END,
     _EVALUATION_SIZE,
 )
 # A successor inherits all else, since its weights have been trained that way.
 SUCCESSOR = (
+    _UNUSED_KEYS,
     Rule(training_rules.successors_batch, _learner("batch_growth")),
-    Rule(training_rules.successors_rate, _RATE),
+    _GIVEN_RATE,
+    _RATE_OF_WARM_START,
     _END,
     _EVALUATION_SIZE,
 )
 FIRST_WITH_SHA256 = "0.10.0"  # Earlier releases refuse a commit of the Hub that has 64 digits.
+FIRST_WITH_AUTO = "0.10.0"
 _SHA256_COMMIT = re.compile(r"(hf:)?[\w./-]+@[0-9a-f]{64}")
 _FROM_OPTIONS = ("name", "model.", "environment.", "reward.", "tools.", "warm_start.", "eval.sets", "eval.best_by")
 
@@ -78,7 +87,6 @@ def resolve(
     """
     draft = Draft(document, origin, given, facts)
     if facts.edited is None:
-        training_rules.release_rate(draft)
         set_values(draft.edit(), given)
     for rule in rules:
         draft.open_keys = rule.keys
@@ -87,6 +95,9 @@ def resolve(
     models = (document.get("model", {}).get("source", ""), *document.get("reward", {}).get("models", ()))
     if any(_SHA256_COMMIT.match(model) for model in map(str, models)):
         set_needs(draft.edit(), FIRST_WITH_SHA256)
+    learner = document.get("learner", {})
+    if learner.get("learning_rate") == AUTO or "undoes_collapses" in learner:
+        set_needs(draft.edit(), FIRST_WITH_AUTO)
     return draft
 
 

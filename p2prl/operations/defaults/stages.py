@@ -2,32 +2,25 @@
 
 A script writes its second stage as it wrote the first, but the defaults depend on the release and on the other settings.
 `explanations.py` knows which values of a recipe are defaults. One that is edited later counts as the founder's choice.
-
-A new recipe that names a rate, and no kind of training, means full training. If the run has an adapter, and that rate
-is below `LOW_SHARE` of the adapter's default, it is scaled up with a warning.
 """
 
 from tomlkit import TOMLDocument
 
 from p2prl.core.lineage import incompatibility
 from p2prl.operations.defaults.explanations import recall_choices
-from p2prl.operations.defaults.starters import shape_of
 from p2prl.operations.document import Settings, recipe_of, set_values
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
-from p2prl.recipe.rates import LOW_SHARE, learning_rate
-from p2prl.recipe.sections import NO_BRAKE
+from p2prl.recipe.rates import HIGHEST_LARGE_RATE
 from p2prl.runtime.paths import Home
 
 LABEL = "the edited recipe"
 TRAINING = "learner.training"
-RATE = "learner.learning_rate"
-BRAKE = "learner.max_step_kl"
 KIND_KEYS = (TRAINING, "learner.committee", "learner.part_share", "learner.gradient_checkpointing")
 ADAPTER_KEYS = ("learner.lora.rank", "learner.lora.alpha", "learner.lora.targets")
 EVAL_KEYS = ("eval.prompts", "eval.completions")
-KEYS = (*KIND_KEYS, *ADAPTER_KEYS, RATE, BRAKE, *EVAL_KEYS)
+KEYS = (*KIND_KEYS, *ADAPTER_KEYS, *EVAL_KEYS)
 
 
 def inherit_open_values(
@@ -35,8 +28,7 @@ def inherit_open_values(
 ) -> None:
     open_keys = _open_keys(home, document) - given.keys()
     _inherit_evaluations(document, parent, open_keys)
-    _inherit_brake(document, parent, open_keys)
-    _inherit_training(home, document, parent, open_keys, given, reporter)
+    _inherit_training(document, parent, open_keys, given, reporter)
 
 
 def _inherit_evaluations(document: TOMLDocument, parent: Recipe, open_keys: set[str]) -> None:
@@ -47,22 +39,15 @@ def _inherit_evaluations(document: TOMLDocument, parent: Recipe, open_keys: set[
         set_values(document, dict(zip(EVAL_KEYS, (parent.eval.prompts, parent.eval.completions), strict=True)))
 
 
-def _inherit_brake(document: TOMLDocument, parent: Recipe, open_keys: set[str]) -> None:
-    """Keep the run's brake, without which a rate that it has lowered would jump back."""
-    if parent.learner.has_brake and recipe_of(document, LABEL).learner.max_step_kl == NO_BRAKE and BRAKE in open_keys:
-        set_values(document, {BRAKE: parent.learner.max_step_kl})
-
-
 def _inherit_training(
-    home: Home, document: TOMLDocument, parent: Recipe, open_keys: set[str], given: Settings, reporter: Reporter
+    document: TOMLDocument, parent: Recipe, open_keys: set[str], given: Settings, reporter: Reporter
 ) -> None:
-    """Give the document the parent's kind of training and adapter, as far as they are open, and a rate for them."""
+    """Give the document the parent's kind of training and adapter, as far as they are open."""
     draft = recipe_of(document, LABEL)
     if draft.model.hash != parent.model.hash or not incompatibility(parent, draft):
         return
-    rate = given.get(RATE)
-    suits_all_weights = isinstance(rate, int | float) and rate < LOW_SHARE * draft.learner.learning_rate
-    if draft.learner.training == "lora" and RATE not in open_keys and not suits_all_weights:
+    rate = given.get("learner.learning_rate", draft.learner.learning_rate)
+    if draft.learner.training == "lora" and isinstance(rate, float) and rate > HIGHEST_LARGE_RATE:
         open_keys.discard(TRAINING)  # A rate that was tuned for an adapter would ruin all weights.
     ours = dotted(draft.model_dump(mode="json"))
     theirs = dotted(parent.model_dump(mode="json"))
@@ -74,32 +59,6 @@ def _inherit_training(
         return
     set_values(document, values)
     reporter.note(f"{draft.name} leaves these open, and takes them from {parent.name}: {', '.join(values)}.")
-    if draft.model.source.startswith("builtin:"):
-        return
-    adapted = recipe_of(document, LABEL)
-    size = shape_of(draft.model.source, home).size
-    usual = learning_rate(adapted, size)
-    if RATE in open_keys:
-        set_values(document, {RATE: usual})
-    elif values.get(TRAINING) == "lora" and RATE not in given and ours[RATE] < LOW_SHARE * usual:
-        _convert_rate(document, adapted, size, reporter)
-
-
-def _convert_rate(document: TOMLDocument, recipe: Recipe, size: int, reporter: Reporter) -> None:
-    """Give the adapter the share of its usual rate that the recipe's rate is of full training's, and at most all of it."""
-    given = recipe.learner.learning_rate
-    share = min(1.0, given / _rate_for_all_weights(recipe, size))
-    rate = float(f"{share * learning_rate(recipe, size):.2g}")
-    set_values(document, {RATE: rate})
-    reporter.warn(
-        f"A learning rate of {given:g} suits full training, but this run trains a LoRA adapter, which gets {rate:g} "
-        f"instead. To use your rate as given, also set {TRAINING}=lora."
-    )
-
-
-def _rate_for_all_weights(recipe: Recipe, size: int) -> float:
-    learner = recipe.learner.model_copy(update={"training": "full"})
-    return learning_rate(recipe.model_copy(update={"learner": learner}), size)
 
 
 def _open_keys(home: Home, document: TOMLDocument) -> set[str]:

@@ -14,7 +14,7 @@ SIZES = {
     "sampling": "group_size max_new_tokens",
     "objective": "",
     "learner": "groups_per_step longest_wait_s max_in_flight micro_batch_tokens compute gradient_checkpointing",
-    "eval": "prompts every average",
+    "eval": "prompts every",
 }
 
 

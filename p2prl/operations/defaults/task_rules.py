@@ -105,8 +105,7 @@ def _end_after_epochs(draft: Draft, epochs: float) -> None:
 
 def evaluation_interval(draft: Draft) -> None:
     if _has_long_completions(draft):
-        for key in ("every", "average"):
-            draft.choose(f"eval.{key}", OWN_DATA_EVAL[key], "evaluating a real model is costly")
+        draft.choose("eval.every", OWN_DATA_EVAL["every"], "evaluating a real model is costly")
 
 
 def evaluation_size(draft: Draft) -> None:

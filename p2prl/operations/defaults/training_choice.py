@@ -14,8 +14,8 @@ from p2prl.operations.document import Settings
 from p2prl.planning.engine import IDLE_GPU_SHARE
 from p2prl.planning.machine import Hardware, make_plan, measure_machine
 from p2prl.recipe import LearnerSection, Recipe
-from p2prl.recipe.rates import LARGE, learning_rate, length_factor
-from p2prl.recipe.sections import NO_BRAKE
+from p2prl.recipe.rates import LARGE, LOWEST_ADAPTER_RATE
+from p2prl.recipe.sections import AUTO
 from p2prl.records import MAX_COMMITTEE
 from p2prl.runtime.accelerator import first_gpu
 from p2prl.runtime.text import counted
@@ -23,9 +23,6 @@ from p2prl.runtime.text import counted
 SENDABLE = 2e6  # A home line sends the gradient of so many weights in the time of the round trips before it.
 RANK = 4
 LARGE_BATCH = 128  # completions. With fewer, a GPU's step is mostly fixed costs, and too short to share.
-FULL_TRAINING_KEYS = ("learner.learning_rate", "learner.optimiser", "learner.weight_decay", "learner.part_share")
-WARMUP_STEPS = 4
-FOLLOWS_BATCH = "it follows the size of the batch and the length of completions"
 SHARING = {"committee": MAX_COMMITTEE, "part_share": 1.0, "batch_growth": 4}
 REASONS = {
     "training": "training all weights does not fit this machine",
@@ -33,11 +30,6 @@ REASONS = {
     "committee": "friends share the steps if gradients are small enough to send",
     "part_share": "adapters learn less from sparsified gradients",
     "batch_growth": "friends who share the steps can train larger batches, unless you give the size",
-}
-RATE_REASONS = {
-    "learning_rate": "it follows from the model's size, the kind of training, the batch and the length of completions",
-    "max_step_kl": "the leader then adapts the rate to each batch, and can undo a collapse",
-    "warmup_steps": "the first steps of a new optimiser are the largest",
 }
 MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less memory than the one before
     {},
@@ -61,7 +53,7 @@ def prefer_adapter(recipe: Recipe, shape: Shape, settings: Settings) -> Settings
     if settings.get("learner.training") == "full" or (shape.size <= SENDABLE and not is_lora):
         return {}
     values: dict[str, object] = {"training": "lora"}
-    if _keys_for_full_training(settings):
+    if _has_rate_for_all_weights(settings):
         return values if is_lora else {}
     if learner.lora.model_fields_set.isdisjoint({"rank", "alpha"}):
         values["lora.rank"] = RANK
@@ -72,10 +64,9 @@ def prefer_adapter(recipe: Recipe, shape: Shape, settings: Settings) -> Settings
     return values
 
 
-def _keys_for_full_training(settings: Settings) -> list[str]:
-    """Return the given keys whose values would mean something else for an adapter."""
-    neutral = {"learner.optimiser": "adamw", "learner.weight_decay": 0, "learner.part_share": 1}
-    return [key for key in FULL_TRAINING_KEYS if key in settings and settings[key] != neutral.get(key)]
+def _has_rate_for_all_weights(settings: Settings) -> bool:
+    rate = settings.get("learner.learning_rate")
+    return isinstance(rate, float) and rate < LOWEST_ADAPTER_RATE
 
 
 def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, settings: Settings) -> Training:
@@ -95,15 +86,16 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
             )
     values |= _sharing(recipe, values, shape, settings)
     learner = recipe.learner.model_copy(update=values)
-    values |= automatic_rate(recipe.model_copy(update={"learner": learner}), shape.size, settings)
     kind = f"LoRA of rank {learner.lora.rank}" if learner.training == "lora" else "Full training"
-    notes.append(
-        f"{kind} for {shape.size / 1e6:,.{int(shape.size < 1e7)}f}M parameters, at a learning rate of "
-        f"{values.get('learning_rate', learner.learning_rate):g}. A step has {learner.groups_per_step} groups of "
-        f"{recipe.sampling.group_size} completions, of up to {counted(recipe.sampling.max_new_tokens, 'token')}."
+    rate = settings.get("learner.learning_rate", AUTO)
+    pace = (
+        "a learning rate that follows the gradients" if rate == AUTO else f"a learning rate of {learner.highest_rate:g}"
     )
-    if values.get("max_step_kl"):
-        notes[-1] += " The leader adapts that rate to each batch, and lowers it where needed."
+    notes.append(
+        f"{kind} for {shape.size / 1e6:,.{int(shape.size < 1e7)}f}M parameters, at {pace}. A step has "
+        f"{learner.groups_per_step} groups of {recipe.sampling.group_size} completions, of up to "
+        f"{counted(recipe.sampling.max_new_tokens, 'token')}."
+    )
     if "learner.committee" not in settings:
         notes[-1] += f" {_sharing_note(learner, shape)}"
     if shape.is_unsure:
@@ -111,23 +103,12 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     if learner.training == "lora" and shape.num_idle:
         notes.append("LoRA leaves this model's experts as they are. To train them too, set learner.training=full.")
     misses_adapter = learner.training == "full" and shape.size > SENDABLE and "learner.training" not in settings
-    if misses_adapter and (keys := _keys_for_full_training(settings)):
+    if misses_adapter and _has_rate_for_all_weights(settings):
         notes.append(
-            f"All weights are trained because you set {' and '.join(keys)}. Without that, the recipe gets LoRA: it needs "
-            "less memory, writes far less to the disk, and has far smaller gradients for friends to send."
+            "All weights are trained, since your learning rate is far too low for an adapter. Without it, the recipe gets "
+            "LoRA: it needs less memory, writes far less to the disk, and has far smaller gradients for friends to send."
         )
     return Training(values, tuple(notes))
-
-
-def automatic_rate(recipe: Recipe, num_parameters: int, settings: Settings) -> dict[str, object]:
-    """Return the values for [learner] of a rate that adapts by itself, unless the founder has given a rate."""
-    if "learner.learning_rate" in settings:
-        return {}
-    values: dict[str, object] = {"learning_rate": learning_rate(recipe, num_parameters)}
-    if recipe.learner.optimiser == "adamw":
-        values["max_step_kl"] = NO_BRAKE
-        values["warmup_steps"] = recipe.learner.warmup_steps or WARMUP_STEPS
-    return {key: settings.get(f"learner.{key}", value) for key, value in values.items()}
 
 
 def _sharing(recipe: Recipe, mode: Settings, shape: Shape, settings: Settings) -> dict[str, object]:
@@ -152,18 +133,6 @@ def _sharing_note(learner: LearnerSection, shape: Shape) -> str:
     is_large = learner.training == "full" and shape.size > SENDABLE
     advice = " With GPUs on home connections, that usually takes LoRA." * is_large
     return f"Other machines share the training wherever that saves time{growth}.{advice}"
-
-
-def changes_rate(recipe: Recipe, origin: Recipe) -> bool:
-    """Whether two recipes for one model may have different default rates."""
-    return (recipe.batch_scale, length_factor(recipe)) != (origin.batch_scale, length_factor(origin))
-
-
-def rate_for_batch(recipe: Recipe, origin: Recipe, num_parameters: int) -> float | None:
-    """Return the rate for a changed batch; None unless the recipe has the automatic rate of `origin`. Pure."""
-    learner = recipe.learner
-    is_automatic = (learner.learning_rate, learner.max_step_kl) == (learning_rate(origin, num_parameters), NO_BRAKE)
-    return learning_rate(recipe, num_parameters) if is_automatic else None
 
 
 def idle_machine() -> Hardware:

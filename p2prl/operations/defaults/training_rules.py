@@ -10,11 +10,16 @@ from p2prl.operations.defaults import training_choice
 from p2prl.operations.defaults.draft import Choice, Draft
 from p2prl.operations.defaults.gpus import fit
 from p2prl.operations.document import Settings, replace_objective, set_values
-from p2prl.recipe import Recipe, presets, rates
+from p2prl.operations.settings import dotted
+from p2prl.recipe import presets
+from p2prl.recipe.outdated import UNUSED_KEYS
 from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
-from p2prl.recipe.sections import SURPLUS_SCREENING
+from p2prl.recipe.rates import rate_warning
+from p2prl.recipe.sections import AUTO, SURPLUS_SCREENING
 
 RATE = "learner.learning_rate"
+WARMUP = "learner.warmup_steps"
+FOLLOWS_GRADIENTS = "the trainer then measures which rate the task bears"
 GROWTH = "learner.batch_growth"
 OPTIONS = "objective.options."
 BATCH_KEYS = ("groups_per_step", "longest_wait_s", "max_in_flight", "micro_batch_tokens")
@@ -149,7 +154,6 @@ def kind_of_training(draft: Draft) -> None:
     learner = draft.recipe.learner
     if learner.training == "lora" != draft.origin.learner.training and "part_share" not in learner.model_fields_set:
         draft.choose("learner.part_share", 1.0, training_choice.REASONS["part_share"])
-    _keep_batch_with_given_rate(draft)
 
 
 def _choose_batch(draft: Draft) -> None:
@@ -207,75 +211,53 @@ def _chooses_training(draft: Draft) -> bool:
     return (is_changed or (draft.facts.is_fresh and _has_model(draft))) and not _is_tiny(draft)
 
 
-def _keep_batch_with_given_rate(draft: Draft) -> None:
-    learner = draft.recipe.learner
-    if RATE in draft.given and learner.max_step_kl and learner.batch_growth > 1 and GROWTH not in draft.given:
-        draft.choose(GROWTH, 1, "a larger batch would raise the learning rate that you have given")
-        draft.note(
-            f"{GROWTH} = 1, so that no step exceeds your learning rate. To let the batch and the rate grow "
-            f"when friends share the steps, set {GROWTH}={learner.batch_growth}."
-        )
-
-
 def successors_batch(draft: Draft) -> None:
     if "learner.groups_per_step" in draft.given and draft.recipe.learner.batch_growth > 1:
         draft.choose(GROWTH, 1, "you have given the batch size")
-    _keep_batch_with_given_rate(draft)
 
 
 # -- the learning rate ------------------------------------------------------------------------------------------------
 
 
-def release_rate(draft: Draft) -> None:
-    """Drop an inherited `max_step_kl` that contradicts the given optimiser, before that is written."""
-    if draft.given.get("learner.optimiser", "adamw") != "adamw":
-        draft.drop("learner.max_step_kl")
+def unused_keys(draft: Draft) -> None:
+    """A successor keeps those that it inherits, so that its run goes on as it was."""
+    is_new = draft.facts.edited is None
+    was_automatic = draft.recipe.learner.max_step_kl > 0
+    written = dotted(draft.document.unwrap())
+    for key, why in UNUSED_KEYS.items():
+        if key in draft.given and key in written:
+            draft.warn(f"{key} is retired, since {why}. Leave it out")
+        if is_new or key in draft.given or (key == "learner.max_step_kl" and RATE in draft.given):
+            draft.drop(key)
+    if was_automatic and not draft.recipe.learner.max_step_kl:
+        draft.choose(RATE, AUTO, FOLLOWS_GRADIENTS)
 
 
 def rate(draft: Draft) -> None:
-    recipe = draft.recipe
     if _is_tiny(draft) and draft.facts.is_fresh:
         measured = presets.TINY_LEARNER["learning_rate"] if _has_tiny_learner(draft) else presets.TINY_ADAMW_RATE
         draft.choose(RATE, measured, "it was measured with this model")
     elif _chooses_training(draft):
-        size = draft.facts.lookups.shape(recipe.model.source).size
-        for key, value in training_choice.automatic_rate(recipe, size, draft.given).items():
-            draft.choose(f"learner.{key}", value, training_choice.RATE_REASONS[key])
-    elif recipe.learner.max_step_kl and training_choice.changes_rate(recipe, draft.origin):
-        size = draft.facts.lookups.shape(recipe.model.source).size
-        value = training_choice.rate_for_batch(recipe, draft.origin, size)
-        if value and RATE not in draft.given and value != recipe.learner.learning_rate:
-            draft.choose(RATE, value, training_choice.FOLLOWS_BATCH)
-            draft.note(f"{RATE} = {value}: {training_choice.FOLLOWS_BATCH}")
-        _follow_length(draft, draft.origin)
-    _warn_of_given_rate(draft)
+        draft.choose(RATE, AUTO, FOLLOWS_GRADIENTS)
+        learner = draft.recipe.learner
+        if learner.optimiser == "adamw" and not learner.warmup_steps:
+            draft.choose(WARMUP, presets.WARMUP_STEPS, "the first steps of a new optimiser are the largest")
 
 
-def successors_rate(draft: Draft) -> None:
-    for before in filter(None, (draft.facts.edited, draft.origin)):
-        _follow_length(draft, before)
-    _warn_of_given_rate(draft)
-
-
-def _follow_length(draft: Draft, before: Recipe) -> None:
-    """Lower an automatic rate that was meant for shorter completions than the draft allows."""
+def rate_of_warm_start(draft: Draft) -> None:
     recipe = draft.recipe
-    is_inherited = recipe.learner.learning_rate == before.learner.learning_rate and RATE not in draft.given
-    if not (is_inherited and recipe.learner.max_step_kl) or rates.length_factor(recipe) >= rates.length_factor(before):
-        return
-    size = draft.facts.lookups.shape(recipe.model.source).size
-    usual = rates.learning_rate(recipe.model_copy(update={"learner": before.learner}), size)
-    if usual < min(recipe.learner.learning_rate, rates.learning_rate(before, size)):
-        why = "longer completions bear only smaller steps"
-        draft.choose(RATE, usual, why)
-        draft.note(f"{RATE} = {usual:g}: {why}")
+    is_new = draft.facts.edited is None or not draft.origin.warm_start.hash
+    is_open = recipe.warm_start.hash and is_new and not recipe.warm_start.learning_rate
+    if is_open and recipe.learner.training == "full" and recipe.learner.learning_rate == AUTO:
+        with contextlib.suppress(ConfigError):  # The model may not be here yet.
+            if draft.facts.lookups.shape(recipe.model.source).size <= training_choice.SENDABLE:
+                draft.choose("warm_start.learning_rate", presets.TINY_WARM_START_RATE, "so small a model needs it")
 
 
-def _warn_of_given_rate(draft: Draft) -> None:
+def given_rate(draft: Draft) -> None:
     if RATE not in draft.given:
         return
     recipe = draft.recipe
     with contextlib.suppress(ConfigError):  # The model may not be here yet.
-        size = draft.facts.lookups.shape(recipe.model.source).size
-        if warning := rates.low_rate_warning(recipe, size) or rates.high_rate_warning(recipe, size):
+        if warning := rate_warning(recipe.learner, draft.facts.lookups.shape(recipe.model.source).size):
             draft.warn(warning)

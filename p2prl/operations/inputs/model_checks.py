@@ -4,7 +4,6 @@ A model that can't be trained at all is refused earlier, by `models.load`, befor
 """
 
 import asyncio
-import contextlib
 import json
 import shlex
 from collections.abc import Collection, Mapping, Sequence
@@ -20,14 +19,12 @@ from p2prl.errors import ConfigError
 from p2prl.models.chat.chat_template import ChatTemplate, Message, as_messages
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.load import model_folder
-from p2prl.models.lora_rule import targets_warning
 from p2prl.models.shape import Shape, find_shape, prepared_shape
 from p2prl.node.startup.base_model import prepare_model
 from p2prl.operations.document import recipe_of, set_needs, set_values
 from p2prl.operations.inputs.demonstrations import show_thoughts
 from p2prl.operations.inputs.prompt_format import set_format
 from p2prl.recipe import Recipe
-from p2prl.recipe.rates import length_warning
 from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS
 from p2prl.runtime.paths import Home
 
@@ -272,12 +269,3 @@ def spell_out_targets(document: TOMLDocument, home: Home) -> list[str]:
     names = sorted({*shape.all_linear, *targets} - {ALL_LINEAR})
     set_values(document, {"learner.lora.targets": names})
     return [f"LoRA adapts the linear layers {', '.join(names)}."]
-
-
-def rule_warnings(home: Home, recipe: Recipe) -> list[str]:
-    """Return where a recipe trains other layers, or more slowly, than its founder may expect."""
-    warnings = [warning] if (warning := targets_warning(recipe.learner)) else []
-    with contextlib.suppress(ConfigError):  # The model may not be here yet.
-        if recipe.learner.max_step_kl and cached_model(home, recipe.model.source):
-            warnings += filter(None, [length_warning(recipe, find_shape(recipe.model.source, home.models).size)])
-    return warnings

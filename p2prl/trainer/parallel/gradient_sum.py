@@ -7,6 +7,7 @@ import math
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
+from statistics import fmean
 
 import torch
 
@@ -19,6 +20,7 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import slices_of
 from p2prl.trainer.parallel import compression, partials
 from p2prl.trainer.server import BadPartials
+from p2prl.trainer.step import signal_of
 
 
 class GradientSum:
@@ -28,11 +30,14 @@ class GradientSum:
         self._gradient: list[torch.Tensor] = []
         self._metrics = PartialGradient()
         self._num_groups = 0
+        # For each own partial gradient, this has its L1 norm before it was sparsified, over its L2 norm afterwards.
+        self._l1_per_norm: list[float] = []
 
     def clear(self) -> None:
         self._gradient = []
         self._metrics = PartialGradient()
         self._num_groups = 0
+        self._l1_per_norm = []
 
     def add_own(self, unit: StepInput, own: PartialGradient) -> float:
         """Add a partial gradient that was computed here, and return its norm.
@@ -42,9 +47,12 @@ class GradientSum:
         """
         learner = self._recipe.learner
         norm = math.hypot(*map(_norm, chain.from_iterable(map(slices_of, own.gradient))))
+        dense_l1 = self._policy.gradient_l1(own.gradient) if self._estimates_l1 else 0.0
         if learner.part_share < 1 and 0 < norm < math.inf:
             own = replace(own, gradient=[value.contiguous() for value in own.gradient])
             compression.sparsify(own.gradient, learner.part_share, learner.part_bits)
+        if 0 < dense_l1 < math.inf and (sparse_norm := self._policy.gradient_norm(own.gradient)):
+            self._l1_per_norm.append(dense_l1 / sparse_norm)
         for total, value in zip(self._gradient, own.gradient, strict=False):  # Either gradient may be empty.
             total.add_(value.to(total.device))
         self._gradient = self._gradient or [value.to(self._policy.device).contiguous() for value in own.gradient]
@@ -64,14 +72,23 @@ class GradientSum:
         if norm <= max_norm:
             self._gradient = self._gradient or [policy.shards.zeros(value) for value in policy.trained]
             compression.add_runs(runs, self._gradient, begins)
-            self._count(unit, theirs)
+            self._count(unit, replace(theirs, signal=signal_of(rows.batch, self._recipe)))
         return norm
 
     def take(self) -> PartialGradient:
         """Return the sum on the policy's device, and keep nothing. Its groups are numbered in the order of addition."""
         whole = replace(self._metrics, gradient=[value.to(self._policy.device) for value in self._gradient])
+        if self._estimates_l1:
+            l1_per_norm = fmean(self._l1_per_norm or [0.0])
+            whole = replace(whole, dense_l1=l1_per_norm * self._policy.gradient_norm(whole.gradient))
         self.clear()
         return whole
+
+    @property
+    def _estimates_l1(self) -> bool:
+        """Sparsifying removes most of a gradient's L1 norm, but not the noise that the automatic rate must allow for."""
+        learner = self._recipe.learner
+        return learner.has_automatic_rate and learner.part_share < 1
 
     def _count(self, unit: StepInput, added: PartialGradient) -> None:
         ratios = tuple((self._num_groups + group, value) for group, value in added.log_ratios)

@@ -44,8 +44,7 @@ FLOAT32_LOG_RATIO = 0.002  # In float32, this is the only bound. One step moves 
 # One completion may differ by this multiple of the limit: one false ratio can ruin the effective sample size.
 OUTLIER_FACTOR = 6
 MAX_RHO = 0.1  # The effective sample size ratios may differ by this much.
-MAX_ENTROPY_GAP = 0.2  # The gap is measured as a share of the leader's entropy.
-ENTROPY_NOISE = 0.02  # This many nats per token are allowed on top of MAX_ENTROPY_GAP.
+ENTROPY_NOISE = 0.02  # Rounding can make the entropy negative, by up to this many nats per token.
 MAX_ROUNDING = 0.02  # `as_rounded` shifts a completion's mean log-prob by at most this.
 PROBED = 2  # This many groups of a work unit are also scored under the previous version.
 NEARER = 2.0  # Log ratios look old if they are this many times closer to the previous version's.
@@ -229,10 +228,6 @@ def check(
         raise BadPartials({0: str(error)}) from None
     if fault := difference(replace(theirs, gradient=gradient), mine, is_float32(learner), floor):
         raise BadPartials({0: fault})
-    entropy = mine.sums.get("entropy", 0.0)  # With `max_step_kl`, the entropy scales the learning rate.
-    tolerance = MAX_ENTROPY_GAP * entropy + ENTROPY_NOISE * mine.num_tokens
-    if learner.max_step_kl and abs(theirs.sums.get("entropy", 0.0) - entropy) > tolerance:
-        raise BadPartials({0: "its entropy is not that of the version"})
     return theirs
 
 

@@ -103,12 +103,6 @@ TIMED = "--raw speed-up.jsonl --target 0.5 --arms "
         ("word-problems", TIMED + "alone,3:up_mbit=20:latency_s=0.05", "2.6 times as fast"),
         ("word-problems-grpo", FINAL + "alone:learner.learning_rate=2e-4", "end 0.540 (0.485 to 0.560)"),
         ("word-problems-grpo", TIMED + "alone:learner.learning_rate=2e-4", "groups: 240, 216, 400"),
-        (
-            "scan",
-            "--raw scan.jsonl --target 1 --arms alone",
-            "start 0.593 (0.560 to 0.627), end 0.390 (0.190 to 0.520)",
-        ),
-        ("scan", "--raw scan.jsonl --target 1 --arms alone:learner.learning_rate=3e-4", "end 0.703 (0.660 to 0.708)"),
     ],
 )
 def test_the_gains_on_word_problems_come_from_the_stored_runs(tmp_path, name, options, figure):

@@ -13,9 +13,11 @@ def study(best_rate):
         gain = 0.4 if arm == "default" else 0.5 / (1 + abs(math.log(float(arm) / best_rate)))
         rewards = {0: 0.1, 4: 0.1 + gain / 2, 8: 0.1 + 1.5 * gain, 12: 0.0}
         arguments = ("task", {}, Evaluation(8, 0), Arm(arm, "0"))
-        return [Run(*arguments, seed, rewards, metrics={"entropy": [1.0]}) for seed in range(num_seeds)]
+        return [
+            Run(*arguments, seed, rewards, metrics={"entropy": [1.0], "lr": [0.0, 3e-5]}) for seed in range(num_seeds)
+        ]
 
-    return summary(search(3e-5, 3, 8, runs_of), 8)
+    return summary(search(3, 8, runs_of), 8)
 
 
 def test_the_grid_grows_past_the_best_rate_which_gets_all_seeds():

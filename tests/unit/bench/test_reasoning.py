@@ -34,15 +34,14 @@ def test_a_range_of_staleness_has_its_middle_as_the_mean():
 
 
 @pytest.mark.parametrize("name", ["gepo", "vcpo", "a3po"])
-def test_rivals_run_as_published_and_without_the_brake(name):
+def test_rivals_run_as_published(name):
     new = find("smollm2-sums")[0]
-    new = new.model_copy(update={"learner": new.learner.model_copy(update={"max_step_kl": 0.01})})
     rival = recipe_for(new, *study.candidates(name, [2e-4]))
     published = find(f"{name}-as-published")[0]
     assert recipe_objective(rival).options == recipe_objective(published).options
     for key in ("step_size", "step_power", "step_unsolved"):
         assert getattr(rival.objective, key) == getattr(published.objective, key)
-    for key in ("learning_rate", "betas", "weight_decay", "relative_grad_norm", "max_step_kl"):
+    for key in ("learning_rate", "betas", "weight_decay", "relative_grad_norm", "warmup_steps"):
         assert getattr(rival.learner, key) == getattr(published.learner, key)
 
 

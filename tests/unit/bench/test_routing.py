@@ -58,7 +58,11 @@ def test_a_study_stores_each_arm_once(recipe_file, tmp_path):
     (tmp_path / "rows").write_text(
         "".join(json.dumps({"prompt": f"1+{n}=", "answer": "ab"[n % 2]}) + "\n" for n in range(9))
     )
-    arms = ["gepo_explore,steps=6,stale=2,learner.max_step_kl=0.01", "grpo,steps=2,bonus=0.1", "grpo,bonus=0.1,steps=2"]
+    arms = [
+        "gepo_explore,steps=6,stale=2,learner.learning_rate=auto",
+        "grpo,steps=2,bonus=0.1",
+        "grpo,bonus=0.1,steps=2",
+    ]
     words = [recipe_file, tmp_path / "rows", tmp_path / "rows", *arms, "--raw", tmp_path / "runs"]
     assert CliRunner().invoke(routing, [*map(str, words)], catch_exceptions=False).exit_code == 0
     assert [[*json.loads(line)["held_out"]] for line in (tmp_path / "runs").read_text().splitlines()] == [["6"], ["2"]]

@@ -11,9 +11,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
 from p2prl.founder_code import consent
-from p2prl.models.shape import MODELS
 from p2prl.node.storage.stored_versions import StoredVersions
-from p2prl.operations.defaults import lookups
 from p2prl.operations.inputs.stored_rows import common_preamble
 from p2prl.recipe.sections import LINEAR_LAYERS
 from p2prl.runtime.identity import Identity
@@ -59,10 +57,24 @@ def continued(*words):
     return recipes.load(Path("mine.toml")), output
 
 
-def test_a_successor_that_fixes_the_rate_is_told_that_no_collapse_is_undone():
-    found("--set", "learner.optimiser=adamw", "--set", "learner.max_step_kl=10")
-    assert "collapse" not in continued("--set", "learner.learning_rate=1e-4", "--dry-run")[1]
-    assert "does not undo a collapse" in continued("--set", "learner.max_step_kl=0", "--dry-run")[1]
+@pytest.mark.parametrize(
+    ("setting", "rate", "is_automatic"),
+    [
+        ("eval.every=7", 1.5e-3, True),
+        ("learner.learning_rate=1e-4", 1e-4, False),
+        ("learner.learning_rate=auto", "auto", True),
+        ("learner.max_step_kl=0", 1.5e-3, False),
+    ],
+)
+def test_a_stored_automatic_rate_keeps_its_ceiling_until_the_founder_names_a_rate(
+    monkeypatch, setting, rate, is_automatic
+):
+    with monkeypatch.context() as patch:
+        patch.setattr("p2prl.operations.defaults.training_rules.UNUSED_KEYS", {})
+        found("--set", "learner.max_step_kl=10")
+    recipe = continued("--set", setting)[0]
+    assert (recipe.learner.learning_rate, recipe.learner.has_automatic_rate) == (rate, is_automatic)
+    assert recipe.undoes_collapses and recipe.needs == ("0.10.0" if rate == "auto" else "0.9.0")
 
 
 def test_added_and_removed_functions_follow_the_file():
@@ -186,25 +198,12 @@ def test_a_batch_that_the_founder_sets_later_stops_growing():
 
 
 @pytest.mark.slow
-def test_a_rate_that_the_founder_edits_later_is_never_exceeded_and_a_low_one_for_an_adapter_gets_a_warning():
-    keys = ("committee=4", "batch_growth=4", "training=lora", "optimiser=adamw", "max_step_kl=0.04")
-    before = found(*(f"--set=learner.{key}" for key in keys))
+def test_a_rate_that_the_founder_edits_later_is_constant_and_a_low_one_for_an_adapter_gets_a_warning():
+    keys = ("committee=4", "batch_growth=4", "training=lora", "optimiser=adamw", "learning_rate=auto")
+    found(*(f"--set=learner.{key}" for key in keys))
     Path("mine.toml").write_text(re.sub("learning_rate = .*", "learning_rate = 1e-6", Path("mine.toml").read_text()))
     after, said = continued()
-    assert (before.learner.max_batch, after.learner.max_batch) == (128, 32) and "meant for full training" in said
-
-
-@pytest.mark.slow
-def test_longer_completions_lower_a_rate_that_was_meant_for_short_ones(monkeypatch):
-    monkeypatch.setattr(lookups, "shape_of", lambda source, home: MODELS["Qwen3 1.7B"])
-    keys = ("training=lora", "optimiser=adamw", "max_step_kl=10", "learning_rate=4e-4")
-    found("--set=sampling.max_new_tokens=2", *(f"--set=learner.{key}" for key in keys))
-    assert continued("--set=sampling.max_new_tokens=8")[0].learner.learning_rate == 2e-4
-    assert continued("--set=sampling.max_new_tokens=2")[0].learner.learning_rate == 2e-4
-    assert (
-        continued("--set=sampling.max_new_tokens=9", "--set=learner.learning_rate=2e-4")[0].learner.learning_rate
-        == 2e-4
-    )
+    assert not after.learner.has_automatic_rate and after.learner.max_batch == 128 and "very slowly" in said
 
 
 @pytest.mark.slow

@@ -45,23 +45,16 @@ def test_it_trains_as_the_run_does(option):
     parent = write_stages((option,), ())
     recipe, _ = continued("hard.toml")
     assert recipe.name == "hard" and not incompatibility(parent, recipe)
-    for key in ("training", "learning_rate", "max_step_kl", "committee", "batch_growth"):
+    for key in ("training", "learning_rate", "committee", "batch_growth"):
         assert getattr(recipe.learner, key) == getattr(parent.learner, key)
 
 
-@pytest.mark.parametrize(("given", "used"), [(2e-5, 1e-4), (8e-4, 8e-4)])
-def test_its_rate_is_converted_if_it_was_meant_for_full_training(given, used):
+@pytest.mark.parametrize("given", [2e-6, 8e-4])
+def test_its_rate_is_used_as_given_for_the_runs_adapter(given):
     parent = write_stages((), (f"{RATE}{given}",))
-    assert recipes.load(Path("hard.toml")).learner.training == "full"
     recipe, said = continued("hard.toml")
     assert (recipe.learner.training, recipe.learner.lora) == ("lora", parent.learner.lora)
-    assert recipe.learner.learning_rate == pytest.approx(used, rel=0.05) and ("instead" in said) == (given != used)
-
-
-def test_it_keeps_the_brake_of_a_run_that_has_one():
-    parent = write_stages(("--set=learner.max_step_kl=0.04",), ())
-    assert parent.learner.has_brake and not recipes.load(Path("hard.toml")).learner.has_brake
-    assert continued("hard.toml")[0].learner.max_step_kl == parent.learner.max_step_kl
+    assert recipe.learner.learning_rate == given and ("very slowly" in said) == (given < 1e-5)
 
 
 def test_a_changed_rate_is_used_as_given_with_a_warning_if_it_is_too_low():

@@ -133,4 +133,4 @@ def test_reward_code_that_may_cost_money_gets_no_spare_rollouts(tmp_path, monkey
 @pytest.mark.parametrize(("num_digits", "needs"), [(40, recipes.NEEDS), (64, "0.10.0")])
 def test_a_recipe_with_a_long_commit_needs_a_release_that_reads_it(num_digits, needs):
     source = f"hf:people/model@{'a' * num_digits}"
-    assert typical_recipe(MODELS["Qwen3 0.6B"], {"model.source": source}).needs == needs
+    assert typical_recipe(MODELS["Qwen3 0.6B"], {"model.source": source, "learner.learning_rate": 1e-4}).needs == needs

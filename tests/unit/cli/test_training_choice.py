@@ -1,7 +1,7 @@
 """A new recipe's kind of training, rate, batch and end follow from its model, its machine and its data."""
 
-import itertools
 import json
+import re
 
 import pytest
 from msgspec.structs import replace
@@ -11,9 +11,6 @@ from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
 from p2prl.operations.defaults.gpus import hypothetical_hardware
 from p2prl.operations.defaults.training_choice import choose_training, prefer_adapter
-from p2prl.operations.standalone_rollouts import with_sampling
-from p2prl.recipe import rates
-from p2prl.trainer.step_size import BatchFacts, step_size
 from tests import families
 from tests.unit.cli.test_own_data import p2prl
 from tests.unit.cli.test_recipe_command import made_from
@@ -25,43 +22,23 @@ LARGE = min(MODELS.values(), key=lambda shape: abs(shape.size - 8e9))
 
 
 @pytest.mark.parametrize(
-    ("shape", "memory", "given", "training", "rate"),
+    ("shape", "memory", "given", "training"),
     [
-        (SMOLLM2, "12GB", {}, "full", 6e-5),
-        (SMOLLM2, "12GB", {"training": "lora"}, "lora", 1.2e-3),
-        (LARGE, "400GB", {}, "full", 1e-6),
-        (LARGE, "24GB", {}, "lora", 5e-5),
-        (LARGE, "24GB", {"training": "full"}, "full", 1e-6),
-        (LARGE, "24GB", {"learning_rate": 7e-5}, "lora", 7e-5),
+        (SMOLLM2, "12GB", {}, "full"),
+        (SMOLLM2, "12GB", {"training": "lora"}, "lora"),
+        (LARGE, "400GB", {}, "full"),
+        (LARGE, "24GB", {}, "lora"),
+        (LARGE, "24GB", {"training": "full"}, "full"),
+        (LARGE, "24GB", {"learning_rate": 7e-5}, "lora"),
     ],
 )
-def test_training_that_does_not_fit_becomes_lora_with_its_own_rate(shape, memory, given, training, rate):
+def test_training_that_does_not_fit_becomes_lora(shape, memory, given, training):
     recipe = FOR_HUB.model_copy(update={"learner": FOR_HUB.learner.model_copy(update=given)})
     settings = {f"learner.{key}": value for key, value in given.items()}
     choice = choose_training(recipe, shape, hypothetical_hardware(memory), settings)
     learner = recipe.learner.model_copy(update=choice.values)
-    assert (learner.training, learner.learning_rate) == (training, rate)
-    assert learner.max_step_kl == (0.0 if "learning_rate" in given else 10)
-    assert f"{rate:g}" in " ".join(choice.notes)
+    assert learner.training == training and ("7e-05" in choice.notes[-1]) == ("learning_rate" in given)
     assert ("--cards" in choice.notes[0]) == (shape is LARGE and memory == "24GB")
-
-
-@pytest.mark.parametrize(("num_groups", "rate"), [(1, 3e-5), (2, 3e-5), (4, 4.3e-5), (64, 1.2e-4)])
-def test_a_larger_batch_gets_a_higher_rate_but_only_for_its_entropy(num_groups, rate):
-    def chosen(shape):
-        recipe = FOR_HUB.model_copy(
-            update={"learner": FOR_HUB.learner.model_copy(update={"groups_per_step": num_groups})}
-        )
-        values = choose_training(recipe, shape, None, {}).values
-        return recipe.model_copy(update={"learner": recipe.learner.model_copy(update=values)})
-
-    def applied(recipe):
-        facts = BatchFacts(num_groups, 128.0, unsolved=1.0, rho=1.0, on_policy_ess=1.0)
-        return step_size(recipe, recipe.learner.learning_rate, facts, step=100).rate
-
-    small = chosen(SMOLLM2)
-    assert small.learner.learning_rate == rate
-    assert applied(small) == pytest.approx(1.5e-5, rel=0.02)
 
 
 @pytest.mark.parametrize(
@@ -90,35 +67,6 @@ def current(**learner):
     return FOR_HUB.model_copy(update={"learner": FOR_HUB.learner.model_copy(update=learner)})
 
 
-@pytest.mark.parametrize("training", ["full", "lora"])
-def test_the_rate_falls_smoothly_with_the_size_of_the_model(training):
-    by_size = [rates.learning_rate(current(training=training), int(1e5 * 1.05**power)) for power in range(280)]
-    assert all(0.8 * before <= after <= before for before, after in itertools.pairwise(by_size))
-
-
-def test_large_models_get_the_rates_of_published_runs():
-    size = MODELS["Qwen3 1.7B"].size
-    assert (
-        rates.learning_rate(with_sampling(current(training="lora", groups_per_step=32), max_new_tokens=512), size)
-        == 5e-5
-    )
-    assert rates.learning_rate(current(), size) == 1e-6
-
-
-@pytest.mark.parametrize(
-    ("size", "training", "num_tokens", "times"),
-    [(1.7e9, "lora", 2, 8), (8e9, "lora", 32, 2), (8e9, "lora", 128, 1), (8e9, "full", 2, 1), (135e6, "lora", 2, 1)],
-)
-def test_short_completions_raise_only_the_rate_of_a_large_models_adapter(size, training, num_tokens, times):
-    long = with_sampling(current(training=training), max_new_tokens=512)
-    short = with_sampling(long, max_new_tokens=num_tokens)
-    assert rates.learning_rate(short, size) == pytest.approx(times * rates.learning_rate(long, size))
-    learner = short.learner.model_copy(update={"learning_rate": rates.learning_rate(short, size), "max_step_kl": 10})
-    written = short.model_copy(update={"learner": learner})
-    assert not rates.length_warning(written, size)
-    assert bool(rates.length_warning(with_sampling(written, max_new_tokens=512), size)) == (times > 1)
-
-
 def test_only_a_tiny_model_is_trained_in_full_and_a_large_one_gets_a_larger_batch():
     assert prefer_adapter(current(), replace(SMOLLM2, num_parameters=10**6), {}) == {}
     for shape in MODELS.values():
@@ -134,9 +82,10 @@ def test_only_a_tiny_model_is_trained_in_full_and_a_large_one_gets_a_larger_batc
         ("learner.weight_decay=0.0", "lora", 4),
         ("learner.lora.alpha=8", "lora", 16),
         ("learner.lora.rank=8 learner.learning_rate=1e-3", "lora", 8),
-        ("learner.training=lora learner.learning_rate=1e-3", "lora", 16),
-        ("learner.learning_rate=1e-5", "full", 16),
-        ("learner.weight_decay=0.1", "full", 16),
+        ("learner.training=lora learner.learning_rate=1e-3", "lora", 4),
+        ("learner.learning_rate=1e-4", "lora", 4),
+        ("learner.learning_rate=5e-6", "full", 16),
+        ("learner.weight_decay=0.1", "lora", 4),
         ("learner.training=full", "full", 16),
     ],
 )
@@ -148,37 +97,42 @@ def test_a_new_recipe_has_a_small_adapter_unless_a_setting_was_meant_for_somethi
 
 
 def test_a_founder_who_gives_a_rate_is_told_what_lora_would_gain():
-    choice = choose_training(current(), SMOLLM2, None, {"learner.learning_rate": 3e-5})
-    assert "learner.learning_rate" in choice.notes[-1] and "LoRA" in choice.notes[-1]
+    choice = choose_training(current(), SMOLLM2, None, {"learner.learning_rate": 3e-6})
+    assert "too low" in choice.notes[-1] and "LoRA" in choice.notes[-1]
 
 
-@pytest.mark.parametrize(("rate", "is_warned"), [(3e-5, True), (6e-4, False)])
-def test_a_copy_adapts_its_new_rate_and_one_for_full_training_gets_a_warning(tmp_path, rate, is_warned):
-    origin = made_from(tmp_path, "smollm2-chain-sum").rename(tmp_path / "origin.toml")
-    result = new(tmp_path, "--from", origin, "--set", f"learner.learning_rate={rate}")
-    learner = recipes.load(tmp_path / "mine.toml").learner
-    assert (learner.learning_rate, learner.max_step_kl) == (rate, 10)
-    assert ("meant for full training" in result.output) == is_warned
-    assert "collapse" not in result.output
+def test_a_given_rate_replaces_the_rate_and_nothing_else(tmp_path):
+    usual = recipes.load(made_from(tmp_path, "smollm2-chain-sum"))
+    given = recipes.load(made_from(tmp_path, "smollm2-chain-sum", "learner.learning_rate=1e-4"))
+    assert (usual.learner.learning_rate, usual.learner.max_step_kl, usual.needs) == ("auto", 0, "0.10.0")
+    assert given.learner == usual.learner.model_copy(update={"learning_rate": 1e-4})
+    assert given.learner.warmup_steps and given.undoes_collapses and not given.learner.has_automatic_rate
 
 
 @pytest.mark.parametrize(
-    ("settings", "said"),
+    ("settings", "rate", "said"),
     [
-        (
-            ["learner.learning_rate=6e-4", "learner.training=lora"],
-            ["at most 0.0012", "about 0.0003", "not undo a collapse"],
-        ),
-        (["learner.optimiser=schedule_free"], ["use the optimiser adamw"]),
-        (["eval.prompts=0"], ["nor undo a collapse"]),
-        (["learner.learning_rate=3e-5", "learner.max_step_kl=10"], []),
-        ([], []),
+        ([], "auto", ""),
+        (["learner.learning_rate=3e-6"], 3e-6, "very slowly"),
+        (["learner.learning_rate=6e-4"], 6e-4, ""),
+        (["learner.learning_rate=2e-2"], 2e-2, "may collapse"),
+        (["learner.learning_rate=3e-5", "learner.max_step_kl=10"], 3e-5, "is retired"),
+        (["eval.average=4"], "auto", "is retired"),
+        (["eval.prompts=0"], "auto", "nor undo a collapse"),
     ],
 )
-def test_no_recovery_is_switched_off_in_silence(tmp_path, settings, said):
-    result = new(tmp_path, "--from", "smollm2-chain-sum", *(f"--set={each}" for each in settings))
-    assert recipes.load(tmp_path / "mine.toml").undoes_collapses == (not said) == ("collapse" not in result.output)
-    assert [each for each in said if each not in result.output] == []
+def test_a_copy_of_a_stored_recipe_gets_the_automatic_rate_or_the_given_one(tmp_path, settings, rate, said):
+    origin = made_from(tmp_path, "smollm2-chain-sum").rename(tmp_path / "origin.toml")
+    origin.write_text(origin.read_text().replace('learning_rate = "auto"', "learning_rate = 1e-3\nmax_step_kl = 10.0"))
+    result = new(tmp_path, "--from", origin, *(f"--set={each}" for each in settings))
+    copy = recipes.load(tmp_path / "mine.toml")
+    assert (copy.learner.learning_rate, copy.learner.max_step_kl, copy.eval.average) == (rate, 0, 1)
+    assert said in result.output and (said or not re.search("collapse|slowly|retired", result.output))
+
+
+@pytest.mark.parametrize("value", ["0", "2", "fast"])
+def test_what_is_no_rate_is_refused(tmp_path, value):
+    assert 'below 1, or "auto"' in new(tmp_path, f"--set=learner.learning_rate={value}").output
 
 
 def new(tmp_path, *words):
@@ -192,14 +146,7 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     assert "LoRA of rank 4" in result.output, result.exception
     made = recipes.load(tmp_path / "mine.toml")
     hub = recipes.find("smollm2-sums")[0]
-    assert (made.learner, made.sampling) == (hub.learner.model_copy(update={"learning_rate": 2e-3}), hub.sampling)
-    smaller = ("--from", str(tmp_path / "mine.toml"), "--set", "learner.groups_per_step=2")
-    for name, rate, limit in (("chosen", 1e-3, 10), ("edited", 7e-6, 10)):
-        p2prl(tmp_path, "recipe", "new", name, "--out", str(tmp_path / f"{name}.toml"), *smaller)
-        copied = recipes.load(tmp_path / f"{name}.toml").learner
-        assert (copied.learning_rate, copied.max_step_kl) == (rate, limit)
-        text = (tmp_path / "mine.toml").read_text()
-        (tmp_path / "mine.toml").write_text(text.replace("learning_rate = 0.002", "learning_rate = 7e-6"))
+    assert (made.learner, made.sampling) == (hub.learner, hub.sampling)
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from benchmarks.recipes import plain_recipe
 from p2prl.environments.display import DecodedCompletion, DecodedGroup
 from p2prl.evaluation.summary import score_of
-from p2prl.operations.checks.trial import SIZES, Proposal, changes, propose, signal_share, verdict_on, write_into
+from p2prl.operations.checks.trial import SIZES, changes, propose, signal_share, verdict_on, write_into
 from p2prl.recipe import Recipe, load
 from tests.successors import successor_of
 
@@ -17,12 +17,10 @@ def group(right: int, of: int = 16, tokens: int = 4, finish: str = "stop") -> tu
     return tuple(DecodedCompletion((), float(number < right), "", tokens, finish) for number in range(of))
 
 
-def judged(
-    *groups: tuple[DecodedCompletion, ...], recipe: Recipe, size: int = 135_000_000
-) -> tuple[str, dict[str, object]]:
+def judged(*groups: tuple[DecodedCompletion, ...], recipe: Recipe) -> tuple[str, dict[str, object]]:
     shares = {size: signal_share(groups, size) for size in SIZES}
-    proposals = propose(recipe, groups, shares, size)
-    assert len(proposals) == 3 and all(each.why for each in proposals)
+    proposals = propose(recipe, groups, shares)
+    assert len(proposals) == 2 and all(each.why for each in proposals)
     score = score_of(
         [DecodedGroup(index, str(index), each) for index, each in enumerate(groups)], recipe.reward.functions
     )
@@ -49,27 +47,12 @@ def test_groups_stay_as_they_are_if_larger_ones_would_teach_nothing_either():
     assert judged(*[group(0, tokens=20)] * 8, recipe=plain_recipe("smollm2-chain-sum")[0])[1] == {}
 
 
-def test_group_size_length_and_learning_rate_have_reasons() -> None:
+def test_group_size_and_length_have_reasons() -> None:
     recipe = plain_recipe("smollm2-chain-sum")[0]
     assert judged(*[group(8)] * 8, recipe=recipe)[1] == {"sampling.max_new_tokens": 8}
     rare = [group(1, tokens=32, finish="length")] * 8
     assert judged(*rare, recipe=recipe)[1] == {"sampling.max_new_tokens": 64}, "half the groups of 8 teach: it stays"
     assert judged(*[group(0, tokens=20), group(1, tokens=20)] * 4, recipe=recipe)[1] == {"sampling.group_size": 16}
-    large = judged(*[group(1, tokens=20)] * 8, recipe=recipe, size=7_000_000_000)[1]
-    assert large == {}, "a founder's rate stays"
-
-
-@pytest.mark.parametrize(
-    ("given", "expected"), [((6e-5, 10), (8.5e-5, 10)), ((6e-5, 0.0), (6e-5, 0.0)), ((1e-3, 10), (1e-3, 10))]
-)
-def test_an_automatic_rate_follows_larger_groups_and_a_founders_rate_stays(tmp_path, given, expected):
-    file = tmp_path / "sums.toml"
-    file.write_text(plain_recipe("smollm2-chain-sum")[1])
-    write_into(file, [Proposal("learner.learning_rate", given[0], ""), Proposal("learner.max_step_kl", given[1], "")])
-    write_into(file, propose(load(file), [group(0), group(1)], {8: 0.25, 16: 0.5}, 135_000_000))
-    changed = load(file)
-    assert changed.sampling.group_size == 16
-    assert (changed.learner.learning_rate, changed.learner.max_step_kl) == expected
 
 
 def test_proposals_go_into_the_file_and_comments_stay(tmp_path: Path) -> None:
@@ -77,11 +60,11 @@ def test_proposals_go_into_the_file_and_comments_stay(tmp_path: Path) -> None:
     file.write_text(plain_recipe("smollm2-chain-sum")[1])
     groups = [group(0), group(1)] * 4
     shares = {size: signal_share(groups, size) for size in SIZES}
-    write_into(file, propose(load(file), groups, shares, 135_000_000))
+    write_into(file, propose(load(file), groups, shares))
     changed = load(file)
     assert (changed.sampling.group_size, changed.sampling.max_new_tokens) == (16, 8)
     assert file.read_text().count("#") == plain_recipe("smollm2-chain-sum")[1].count("#")
-    assert changes(changed, propose(changed, groups, shares, 135_000_000)) == []
+    assert changes(changed, propose(changed, groups, shares)) == []
 
 
 @pytest.mark.parametrize("num_tidy", [8, 16])

@@ -3,10 +3,14 @@ import math
 import pytest
 
 from p2prl import recipe as recipes
-from p2prl.evaluation.collapse import has_collapsed
+from p2prl.evaluation.collapse import has_lost, loss_of_collapse, may_have_collapsed
 from p2prl.evaluation.details import TOTAL, Column, Details
 from p2prl.evaluation.results import Score
 from p2prl.step_records import Recoveries
+
+
+def has_collapsed(recipe, first, best, later):
+    return all(has_lost(recipe, best, each, loss_of_collapse(recipe, first, best, later)) for each in later)
 
 
 @pytest.mark.parametrize(
@@ -37,6 +41,13 @@ def test_a_collapse_without_a_gain_is_the_same_for_negative_rewards(offset):
     recipe, _ = recipes.find("addition")
     assert has_collapsed(recipe, score(600), score(600), [score(300)])
     assert not has_collapsed(recipe, score(600), score(600), [score(520)])
+
+
+def test_a_fall_from_a_low_score_is_suspected_although_few_prompts_cannot_prove_it():
+    recipe, _ = recipes.find("addition")
+    best, later, dip = (Score(reward, 0.028) for reward in (0.133, 0.047, 0.11))
+    assert may_have_collapsed(recipe, best, best, [later]) and not has_collapsed(recipe, best, best, [later])
+    assert not may_have_collapsed(recipe, best, best, [later, dip])
 
 
 def test_a_new_best_allows_further_recoveries_but_restores_no_rate():

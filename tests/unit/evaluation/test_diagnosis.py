@@ -16,8 +16,10 @@ from p2prl.evaluation.diagnosis import diagnose
 from p2prl.evaluation.diagnosis.facts import FactReader, Recovery, RunFacts, Step, sampled_steps
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
+from p2prl.node.report import _with_verdict
 from p2prl.runtime.database import MEMORY, Database
 from p2prl.step_records import DEMONSTRATIONS, RewardLevels
+from p2prl.telemetry.report import Report
 from tests.drawn_runs import CODED, completion, drawn_run, drawn_score, false_alarms
 from tests.successors import successor_of
 from tests.unit.cli.homes import RECIPE
@@ -275,8 +277,15 @@ def test_a_weak_warm_start_with_the_most_epochs_needs_more_demonstrations():
     assert weak.command == "p2prl recipe continue --version 0 --demonstrations FILE"
 
 
-@pytest.mark.parametrize(("max_step_kl", "advised"), [(10.0, 4e-4), (0.05, 2.4e-5), (0.0, 2.4e-5)])
-def test_only_a_fixed_or_braked_rate_is_cut_by_far_after_an_early_fall(max_step_kl, advised):
-    learner = {"learning_rate": 1.2e-3, "optimiser": "adamw", "max_step_kl": max_step_kl}
-    run = RunFacts(successor_of(RECIPE, learner=learner), steps((1, {"reward": 0.8}), (40, {"reward": 0.0})))
+@pytest.mark.parametrize(("rate", "advised"), [("auto", 1e-4), (1.2e-3, 2.4e-5)])
+def test_only_a_constant_rate_is_cut_by_far_after_an_early_fall(rate, advised):
+    history = steps((1, {"reward": 0.8, "automatic_lr": 3e-4}), (40, {"reward": 0.0}))
+    run = RunFacts(successor_of(RECIPE, learner={"learning_rate": rate}), history)
     assert f"learner.learning_rate={advised:g}" in found(run)["reward_collapsed"].command.split()
+
+
+def test_a_report_that_calls_a_run_worse_has_a_finding_although_the_node_gave_no_warning():
+    run = RunFacts(RECIPE, scores={0: Score(0.133, 0.025), 20: Score(0.047, 0.02)})
+    assert not found(run)
+    report = _with_verdict(Report(name="a", id="", step=20, is_finished=False, measure="held-out reward"), run)
+    assert report.verdict == "worse" and "recipe continue --version 0 --set" in report.findings[0].command

@@ -1,4 +1,4 @@
-"""The answers of two versions side by side, and the average of versions in an evaluation."""
+"""The answers of two versions side by side."""
 
 import math
 from collections import Counter
@@ -6,7 +6,6 @@ from itertools import pairwise
 from pathlib import Path
 
 from p2prl.environments.display import DecodedCompletion, DecodedGroup
-from p2prl.evaluation.scores import Head, Scores
 from p2prl.groups.eval_samples import MAX_VERSIONS, Evaluated, read_evaluated, write_evaluated
 from p2prl.recipe.sections import EvalSection
 from tests import factories
@@ -29,27 +28,11 @@ def test_every_node_shows_what_the_leader_alone_evaluated(memory_path: Path) -> 
             near = await answers.compare(9, 6, prompts[2], 8)
             assert near.groups == found.groups[2:] and "nearest" in near.note
             assert (await answers.compare(5, 6, "", 8)).groups == ()
-
-            told = [manifest.metrics for _, manifest in life.stores.versions.history()]
-            averaged = {each["eval_step"] for each in told if "eval_average" in each}
-            assert {5, 10} <= averaged and 0 not in averaged
             assert life.stores.groups.refused_here == {}
             assert all(life.stores.versions.age_of(row.version) is not None for row in life.stores.groups.to_train())
 
-    rule = EvalSection(prompts=4, every=5, nodes=0, average=3)
+    rule = EvalSection(prompts=4, every=5, nodes=0)
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, rule)
-
-
-def test_weights_are_kept_until_their_average_is_evaluated() -> None:
-    scores = Scores(10, average=3)
-    scores.is_scored_here = True
-    for step in range(1, 19):
-        scores.moved(Head(bytes(32), factories.version(step), MAKER))
-    assert set(scores.kept) == {factories.version(step).hash for step in (8, 9, 10, 18)}
-    scores.take_due()
-    assert scores.kept == (factories.version(18).hash,)
-    scores.moved(Head(bytes(32), factories.version(9, term=2), MAKER))
-    assert scores.to_average(10) == [factories.version(8), factories.version(9, term=2)], "another branch won"
 
 
 def test_kept_versions_are_spread_over_the_run(memory_path: Path) -> None:

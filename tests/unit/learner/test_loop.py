@@ -53,7 +53,7 @@ def loop_of(stores: Stores, process: Any = None) -> LearnerLoop:
         GpuLock(),
         LeaderLoad(stores.context, stores.groups, float),
         stores.peers,
-        CollapseRecovery(stores.context, stores.versions, nothing, stores.evaluation),
+        CollapseRecovery(stores.context, stores.peers, stores.versions, nothing, stores.evaluation),
         nothing,
     )
 

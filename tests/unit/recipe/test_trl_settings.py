@@ -196,6 +196,21 @@ def test_a_rate_for_supervised_training_gets_a_warning(tmp_path, config, warns):
     assert any("may collapse" in line for line in told.said) == warns
 
 
+@pytest.mark.parametrize(
+    ("config", "warmup_steps", "undoes_collapses"),
+    [
+        ({"learning_rate": 1e-4}, 0, False),
+        ({"learning_rate": 1e-4, "warmup_steps": 9}, 9, False),
+        ({"beta": 0}, 4, True),
+    ],
+)
+def test_a_config_with_a_rate_gets_no_protection_that_trl_lacks(tmp_path, config, warmup_steps, undoes_collapses):
+    path = tmp_path / "a.toml"
+    request = RecipeRequest(name="a", path=path, origin="smollm2-sums", trl_config=config, is_draft=True)
+    learner = new_recipe(Home.locate(tmp_path), request, listening()).recipe.learner
+    assert (learner.warmup_steps, learner.undoes_collapses) == (warmup_steps, undoes_collapses)
+
+
 @pytest.mark.parametrize("end", [24, 0])
 def test_a_decaying_run_that_is_made_longer_goes_on_learning(end):
     _, document = editable_copy(recipes.find("addition"))

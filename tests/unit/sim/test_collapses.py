@@ -30,7 +30,7 @@ def run(program, num_nodes, scoring=None, **values):
         assert not list(scores.false_recoveries(swarm, scoring))
         assert not [line for line in swarm.recorder.lines if line.level == "error"]
 
-    values = {"eval_prompts": 2, "eval_every": 4, "max_step_kl": 0.01} | values
+    values = {"eval_prompts": 2, "eval_every": 4} | values
     with scores.scripted_scores(scoring):
         play(scenario(num_nodes, pace=PACE, **values), checked)
 
@@ -74,13 +74,59 @@ def test_after_three_recoveries_without_a_new_best_the_run_only_warns():
     run(program, 1, collapses=tuple(range(9, 99)))
 
 
-@pytest.mark.parametrize("values", [{"max_step_kl": 0.0}, {"num_learners": 1}])
-def test_a_given_rate_and_a_public_swarm_are_left_alone(values):
+@pytest.mark.parametrize(
+    ("values", "num_recoveries"),
+    [({"max_step_kl": 0.0}, 2), ({"num_learners": 1}, 2), ({"undoes_collapses": False}, 0)],
+)
+def test_a_given_rate_and_a_lone_public_learner_recover_too_unless_the_recipe_says_otherwise(values, num_recoveries):
     async def program(swarm):
-        await reach(swarm, 28)
-        assert not recoveries(swarm)
+        await reach(swarm, 48)
+        assert len(recoveries(swarm)) == num_recoveries
 
-    run(program, 1, collapses=(9,), **values)
+    run(program, 1, collapses=(9, 29), **values)
+
+
+def test_a_collapse_from_a_low_score_is_confirmed_on_more_prompts():
+    class Low(scores.Collapsing):
+        error = 0.028  # The loss is just over two standard errors.
+
+        def __call__(self, version):
+            return min(super().__call__(version), 0.135)
+
+    async def program(swarm):
+        await reach(swarm, 24)
+        assert len(recoveries(swarm)) == 1
+
+    run(program, 1, Low(), collapses=(5,))
+
+
+@pytest.mark.parametrize("is_true", [True, False])
+def test_a_leader_without_an_engine_undoes_a_collapse_that_its_own_batches_show(monkeypatch, is_true):
+    roles = {"node 0": "learner", "node 1": "rollout"}
+    monkeypatch.setattr("tests.sim.life.NodeSection", lambda name: NodeSection(name=name, role=roles[name]))
+    if is_true:
+        monkeypatch.setattr("tests.sim.scripted_engine.quality", lambda step: 0.6 if step < 21 else 0.05)
+
+    async def program(swarm):
+        await reach(swarm, 48)
+        assert swarm.leader() == 0 and len(recoveries(swarm)) == is_true
+
+    run(program, 2, collapses=(21,))
+
+
+def test_a_public_leader_undoes_its_first_collapse_without_blame_and_is_stopped_for_another():
+    def stopped(swarm):
+        return [life.context.rosters.has_stopped for life in swarm.lives.values()]
+
+    async def program(swarm):
+        await reach(swarm, 40)
+        leader = swarm.leader()
+        assert len(recoveries(swarm)) == 1 and not any(stopped(swarm))
+        assert not {"doubtful_versions", "stopped_learner"} & {each.code for each in swarm.lives[0].status().health}
+        assert await swarm.until(lambda: all(stopped(swarm)) and swarm.leader() not in (None, leader), 600, 1.0)
+        assert len(recoveries(swarm)) == 1
+
+    run(program, 3, collapses=(13, 45), num_learners=3)
 
 
 def test_a_judge_that_stops_paying_causes_no_recovery():

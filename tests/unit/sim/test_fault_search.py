@@ -26,10 +26,7 @@ def test_a_fixed_seed_breaks_nothing(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", REGRESSIONS, ids=lambda path: path.stem)
-def test_what_the_search_found_stays_fixed(path: Path, request) -> None:
-    if "old-weights-arrive-with-another-branch" in str(path):
-        why = "an open fault: at 153 s, node 1 gives up a group as weights_gone although it has those weights"
-        request.applymarker(pytest.mark.xfail(reason=why, strict=True))
+def test_what_the_search_found_stays_fixed(path: Path) -> None:
     assert check(msgspec.json.decode(path.read_bytes(), type=Scenario)).violations == ()
 
 

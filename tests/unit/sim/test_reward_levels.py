@@ -28,7 +28,7 @@ def train(pupil, check, is_public=False, **values):
         check(swarm)
 
     values = {"group_size": 8, "groups_per_step": 4, "max_age": 4, "eval_prompts": 24, "eval_every": 4} | values
-    plan = scenario(2, 2 * is_public, Pace(step_s=2.0, generate_s=0.25), scorers=(0, 1), max_step_kl=0.01, **values)
+    plan = scenario(2, 2 * is_public, Pace(step_s=2.0, generate_s=0.25), scorers=(0, 1), **values)
     with pupil.in_swarms():
         play(plan, program)
 
@@ -85,6 +85,13 @@ def test_rewards_that_pass_or_fail_are_still_explored(kind):
     pupil = Pupil(rewards_of(kind, random.Random(kind)), log_odds={0: -2.5})
     train(pupil, lambda swarm: None, eval_prompts=0)
     assert any(pupil.explored.values()) and pupil.chance(LAST) > 0.95
+
+
+def test_answers_that_are_longer_than_labels_are_not_explored(monkeypatch):
+    monkeypatch.setattr("p2prl.learning_signal.LABEL_TOKENS", 1)
+    pupil = Pupil(rewards_of("plain", random.Random("plain")), log_odds={0: -2.5})
+    train(pupil, lambda swarm: None, eval_prompts=0)
+    assert not any(pupil.explored.values())
 
 
 @pytest.mark.parametrize("kind", ["plain", "ranking"])

@@ -33,7 +33,7 @@ NORMS = {"baseline": "min_variance"}
 EXACT = {
     "plain": ({}, {"optimiser": "schedule_free"}),
     "bfloat16, checkpoints": ({}, {"compute": "bfloat16", "gradient_checkpointing": True}),
-    "random residuals": ({}, {"max_step_kl": 0.01}),
+    "random residuals": ({}, {"learning_rate": "auto"}),
     "more passes": ({"name": "decoupled_ppo", "prox": "recompute", "kl_base": 0.1}, {}),
     "norms": (NORMS, {}),
     "norms, checkpoints": (NORMS, {"gradient_checkpointing": True}),
@@ -147,12 +147,13 @@ def long_prompts(ranks: Ranks, folder: Path) -> list[bytes]:
     return packed + padded
 
 
-def braked_steps(ranks: Ranks, folder: Path) -> Any:
-    """Train with the default loss until the brake has measured once."""
-    learner, policy = learner_of(ranks, folder, {"name": "gepo_token", "options": {}}, {"max_step_kl": 1e-6})
-    *_, before, last = (train(learner, step_for(policy)) for _ in range(6))
-    assert last.metrics["steered_lr"] < before.metrics["steered_lr"]
-    return last.version, last.metrics["step_kl"]
+def automatic_steps(ranks: Ranks, folder: Path) -> Any:
+    """Train with the default loss, at a rate that is measured and reaches no bound."""
+    learner, policy = learner_of(ranks, folder, {"name": "gepo_token", "options": {}}, {"learning_rate": "auto"})
+    with patch("p2prl.trainer.automatic_rate.NOISE_SHARE", 1e-2):
+        *_, last = (train(learner, step_for(policy)) for _ in range(2))
+    assert last.metrics["automatic_lr"] < 1e-4
+    return last.version, last.metrics["automatic_lr"]
 
 
 def failures(ranks: Ranks, folder: Path) -> list[Any]:
@@ -173,7 +174,7 @@ def everything(ranks: Ranks, folder: Path) -> dict[str, Any]:
         reports = [train(learner, step_for(policy)) for _ in range(2)]
         assert reports[0].version.hash != reports[1].version.hash and reports[1].metrics["grad_norm"] > 0
         found[name] = [(each.version, each.log_ratios, each.metrics["loss"]) for each in reports]
-    for work in (other_requests, checked_part, cut_groups, long_prompts, braked_steps, failures):
+    for work in (other_requests, checked_part, cut_groups, long_prompts, automatic_steps, failures):
         found[work.__name__] = work(ranks, folder / work.__name__)
     learner, policy = learner_of(ranks, folder / "memory", {}, {})
     found["held"] = sum(local_shard(value).numel() for value in policy.trained)

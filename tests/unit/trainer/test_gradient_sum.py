@@ -14,7 +14,7 @@ from benchmarks.recipes import plain_recipe
 from p2prl.errors import BadRecord, LearnerError
 from p2prl.learner.committee.leader import unit_of
 from p2prl.recipe import Recipe, presets
-from p2prl.step_records import STEERED_RATE, DeltaBase, PartFile
+from p2prl.step_records import AUTOMATIC_RATE, DeltaBase, PartFile
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import compression, dense
@@ -27,7 +27,7 @@ from tests.unit.trainer.test_partials import relative_error
 
 def trainer_of(folder, name="addition-lora", objective=presets.HUB_OBJECTIVE, **learner):
     values = plain_recipe(name)[0].model_dump(by_alias=True) | {"objective": objective}
-    values["learner"] |= {"committee": 3, "part_share": 1.0, "max_step_kl": 1e-5, "warmup_steps": 8} | learner
+    values["learner"] |= {"committee": 3, "part_share": 1.0, "learning_rate": "auto", "warmup_steps": 8} | learner
     values["learner"] |= {"groups_per_step": 6}
     recipe = Recipe.model_validate(values)
     return Trainer(recipe, Policy.load(recipe, folder / "models"), folder / "checkpoints")
@@ -52,7 +52,7 @@ def test_lone_steps_are_identical_and_a_shared_one_differs_only_by_quantisation(
     lone = trainer_of(tmp_path, name, committee=1)
     leader, member = (trainer_of(tmp_path, name, part_bits=bits) for _ in range(2))
     stale = make_step(lone._policy, 6, 9, age=5)
-    for seed in range(5):  # the brake measures in the sixth step
+    for seed in range(5):
         request = train_request(0, make_step(lone._policy, 6, seed), tmp_path)
         report = lone.handle(request).report
         assert leader.handle(request).report.version == report.version
@@ -67,12 +67,25 @@ def test_lone_steps_are_identical_and_a_shared_one_differs_only_by_quantisation(
     shared, gradient = applied(leader, train_request(0, step, tmp_path, is_summed=True))
     alone, wanted = applied(lone, train_request(0, step, tmp_path))
     assert 0 < relative_error(gradient, wanted) < error
-    assert alone.metrics["lr"] <= 6 / 8 * alone.metrics[STEERED_RATE] < 6 / 8 * lone._recipe.learner.learning_rate
-    for metric in ("lr", STEERED_RATE, "step_kl", "tokens", "lr_multiplier", "loss"):
+    assert alone.metrics["lr"] <= 6 / 8 * alone.metrics[AUTOMATIC_RATE]
+    for metric in ("tokens", "lr_multiplier", "loss"):
         assert shared.metrics[metric] == pytest.approx(alone.metrics[metric], rel=1e-4), metric
     assert shared.metrics["grad_norm"] == pytest.approx(alone.metrics["grad_norm"], rel=error / 4)
     for ours, theirs in zip(shared.log_ratios, alone.log_ratios, strict=True):
         assert sorted(ours) == pytest.approx(sorted(theirs), abs=1e-4)
+
+
+@pytest.mark.parametrize(("name", "share", "error"), [("addition-lora", 1.0, 0.1), ("addition", 0.01, 0.35)])
+def test_compressed_gradients_suggest_about_the_rate_of_a_lone_step(tmp_path, monkeypatch, name, share, error):
+    monkeypatch.setattr("p2prl.trainer.automatic_rate.NOISE_SHARE", 1e-3)  # No bound is reached.
+    lone, leader, member = (trainer_of(tmp_path, name, part_share=share) for _ in range(3))
+    step = make_step(lone._policy, 12, 0)
+    ids = step.group_ids
+    parts = (computed(member, step, ids[first : first + 4], tmp_path / str(first)) for first in (4, 8))
+    for number, unit in enumerate([unit_of(step, ids[:4]), *parts]):
+        leader.handle(protocol.Add(0, unit, is_first=not number))
+    shared = leader.handle(train_request(0, step, tmp_path, is_summed=True)).report.metrics[AUTOMATIC_RATE]
+    assert shared == pytest.approx(lone.handle(train_request(0, step, tmp_path)).report.metrics[AUTOMATIC_RATE], error)
 
 
 @pytest.mark.slow
@@ -81,7 +94,9 @@ def test_a_float32_member_passes_the_checks_of_a_bfloat16_leader(tmp_path, monke
     trainers = []
     for dtype in ("bfloat16", "float32"):
         monkeypatch.setattr("p2prl.trainer.model.policy.fastest_dtype", lambda device, dtype=dtype: dtype)
-        trainers.append(trainer_of(tmp_path, name, compute="auto", max_step_kl=0.0))
+        trainers.append(
+            trainer_of(tmp_path, name, compute="auto", learning_rate=plain_recipe(name)[0].learner.learning_rate)
+        )
     leader, member = trainers
     reports = []
     for seed in range(4):

@@ -195,7 +195,7 @@ LIES: dict[str, Callable[[PartialGradient, PartialGradient], PartialGradient]] =
 @pytest.mark.slow
 @pytest.mark.parametrize("compute", ["float32", "bfloat16"])
 def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, tools, tmp_path, compute: str) -> None:
-    recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute, "max_step_kl": 0.01})
+    recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute})
     learner = Trainer(recipe, policy, tmp_path / "checkpoints")
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
