@@ -134,8 +134,8 @@ class StandaloneRollouts:
         """Let reward code see the step of an evaluation in `sample` too, so that a function with a warm-up pays."""
         self._sampler = self._sampler.at_step(conditions.reward_step(self._recipe))
 
-    def write_demonstrations(self, file: TextIO, threshold: float) -> DemonstrationWriter:
-        """Let `sample` take each prompt once at most, and write those with a completion that reaches the `threshold`."""
+    def write_demonstrations(self, file: TextIO, threshold: float | None) -> DemonstrationWriter:
+        """Let `sample` take each prompt once at most, and write those that get a right completion."""
         assert isinstance(self._environment, EnvironmentWithCode)
         self.fix_reward_step()
         self._writer = DemonstrationWriter(self._recipe, self._environment, file, threshold)

@@ -53,7 +53,7 @@ Show = Callable[["DecodedGroup", int], None]
     "--pass-at",
     "threshold",
     type=float,
-    help="The reward that such a completion must reach. Default: 1 from each reward function, with its weight.",
+    help="The reward that such a completion must reach. Default: full marks from each function that checks the answer.",
 )
 @consent_option
 @json_command
@@ -78,7 +78,6 @@ def generate(
     from p2prl.environments.display import readable
     from p2prl.operations.consent import require_consent
     from p2prl.operations.standalone_rollouts import greedy, require_rewards, sample_groups, standalone_rollouts
-    from p2prl.operations.teacher import full_reward
     from p2prl.operations.upgrade import upgraded
     from p2prl.runtime.children import open_log
 
@@ -100,10 +99,11 @@ def generate(
     writer = None
 
     def count_prompts(group: "DecodedGroup", number: int) -> None:
-        say(f"prompt {number} of {count}" + (f", {writer.num_written} kept" if writer else ""))
+        say(f"prompt {number} of {count}" + (f", {len(writer.kept)} kept" if writer else ""))
+        if writer:
+            writer.check(is_finished=False)
 
     show = count_prompts if in_json or out else numbered_printer(ctx.color, count)
-    threshold = full_reward(chosen) if threshold is None else threshold
     with open_log(home) as child_log, _new_file(out) if out else nullcontext() as file:
         rollouts = standalone_rollouts(greedy(chosen) if is_greedy else chosen, home, settings, say, child_log, chosen)
         writer = file and rollouts.write_demonstrations(file, threshold)
@@ -112,7 +112,7 @@ def generate(
         )
     report = summary(chosen, rollouts, groups, seed)
     if writer:
-        report["num_demonstrations"] = writer.num_written
+        report |= {"num_demonstrations": len(writer.kept), "demonstration_scores": writer.scores}
     if in_json:
         print_json(report)
     else:
@@ -120,13 +120,12 @@ def generate(
     if not report["num_answered"]:
         raise P2prlError("no prompt got a completion; the reasons are above")
     require_rewards(groups)
-    if writer and not writer.num_written:
-        raise P2prlError(
-            f"no finished completion reached a reward of {threshold:g}, so nothing was written. Take a stronger model, "
-            "give it examples in its prompt, or lower --pass-at"
-        )
+    if writer:
+        writer.check(is_finished=True)
     if writer and not in_json:
-        echo(f"Wrote {counted(writer.num_written, 'demonstration')}. To train on them, give `recipe new` this option:")
+        means = ", ".join(f"{name} {mean:.3g}" for name, mean in writer.scores.items())
+        echo(f"Wrote {counted(len(writer.kept), 'demonstration')}, for which a completion had to reach {writer.rule}.")
+        echo(f"{f'Their mean scores are {means}. ' if means else ''}To train on them, give `recipe new` this option:")
         echo(f"  --demonstrations {shlex.quote(str(out))}")
 
 
