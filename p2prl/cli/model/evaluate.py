@@ -62,7 +62,7 @@ def evaluate(
     --weights or --version chooses the model. Without them, this scores the base model.
 
     No swarm is joined. With --against, both models get the same prompts, and the difference has its paired error.
-    `--against base` or `--against RUN` alone compares the newest version with that.
+    `--against` alone compares the newest version with that model.
     """
     from p2prl.cli.recipe.env import parse_params
     from p2prl.operations.runs import evaluate as operation

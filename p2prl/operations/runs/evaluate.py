@@ -56,7 +56,7 @@ ID_LENGTH = 8  # a run's id may consist of digits
 class EvaluationRequest:
     """The options of `p2prl eval`. `out` gets each completion as a line of JSON.
 
-    Without `model`, the base model is scored, but the newest version in a comparison with it or with another run.
+    Without `model`, the base model is scored, but in a comparison the newest version.
     """
 
     recipe: str
@@ -165,13 +165,14 @@ def choose_models(home: Home, request: EvaluationRequest) -> list[ModelChoice | 
     """Return the model to score, and then the one to compare it with, if any."""
     if request.against is None:
         return [request.model or 0]
-    takes_newest = request.against == 0 or isinstance(request.against, str)
-    if request.model is not None or not takes_newest:
-        return [request.model or 0, request.against]
+    if request.model is not None:
+        return [request.model, request.against]
     if isinstance(request.against, str):
         _other_run(home, request.against)  # a wrong name is the likelier mistake
     if newest := read_versions(home, request.recipe).last_good_step():
         return [newest, request.against]
+    if isinstance(request.against, Path):  # An export may come from another machine.
+        return [0, request.against]
     raise ConfigError(
         f"this home has no trained version of {request.recipe} to compare. Train it first, or name a "
         "model with --version N or --weights DIR"

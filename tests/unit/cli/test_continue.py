@@ -269,6 +269,8 @@ def test_a_comparison_with_the_base_model_takes_the_newest_version_of_the_run(ho
         choose_models(home, request)
     add_versions(home, 5, (3, 5))
     assert choose_models(home, request) == [5, 0]
+    for other in (1, Path("exported")):
+        assert choose_models(home, EvaluationRequest(recipe="addition", against=other)) == [5, other]
     continued(home, "--version", "3")
     assert choose_models(home, request) == [3, 0]
     assert choose_models(home, EvaluationRequest(recipe="addition")) == [0]
