@@ -2,7 +2,8 @@
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
@@ -19,8 +20,15 @@ STEP_TIMEOUT_S = 900.0  # The start gets as long, since a large model may load f
 
 class TrainerClient:
     def __init__(
-        self, context: NodeContext, versions: Versions, process: ChildPort, threads: int, gpu_lock: GpuLock
+        self,
+        context: NodeContext,
+        versions: Versions,
+        process: ChildPort,
+        threads: int,
+        gpu_lock: GpuLock,
+        kl_reference: Callable[[], Awaitable[Path | None]],
     ) -> None:
+        self._kl_reference = kl_reference
         self._context = context
         self._versions = versions
         self._process = process
@@ -51,7 +59,9 @@ class TrainerClient:
 
     def on_step_published(self) -> None:
         """Note that the trainer's own step has become the head. Weights that were forgotten meanwhile stay so."""
-        if self._loaded_id is not None:
+        if 0 < self._context.recipe.kl_reference_step == self._versions.head.step:
+            self._loaded_id = None  # Loading the head gives the trainer the new reference.
+        elif self._loaded_id is not None:
             self._loaded_id = self._versions.head_id
 
     async def start(self) -> None:
@@ -86,12 +96,13 @@ class TrainerClient:
     async def load_head(self) -> None:
         """Load the head's weights, which must be on this node. The head may have moved on when this returns."""
         versions = self._versions
+        reference = str(await self._kl_reference() or "")
         head_id = versions.head_id
         head = versions.head
         path = str(versions.state_path(head))
         recovery_step = versions.restart_step
         with versions.reading(head):
-            await self.request(lambda number: protocol.Follow(number, path, head, recovery_step))
+            await self.request(lambda number: protocol.Follow(number, path, head, recovery_step, reference))
         self._loaded_id = head_id
 
     async def request(self, make: Callable[[int], protocol.Request]) -> protocol.Reply:

@@ -20,6 +20,7 @@ from p2prl.evaluation.loops.best_exchange import BestExchange
 from p2prl.evaluation.loops.curve_exchange import CurveExchange
 from p2prl.evaluation.loops.evaluator import Evaluator
 from p2prl.evaluation.loops.judge_check import JudgeCheck
+from p2prl.evaluation.loops.kl_reference import KlReference
 from p2prl.evaluation.loops.last_score import LastScore
 from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.groups import admission
@@ -232,11 +233,14 @@ class Loops:
         supervisor.start("prune", self._prune)
 
     def _start_catching_up(self, evaluator: Evaluator) -> None:
-        """Start the loops that fetch the curves and the best version which this node has missed."""
+        """Start the loops that fetch the curves and the versions which this node has missed."""
         stores = self._stores
         shared = (stores.context, stores.peers, stores.versions, stores.evaluation)
         curves = CurveExchange(*shared)
         self.supervisor.start("curves", curves.run)
+        self._reference = KlReference(*shared, curves, self.follower.weights)
+        if stores.context.recipe.kl_reference_step:
+            self.supervisor.start("reference", self._reference.run)
         if stores.context.recipe.eval.prompts:
             best = BestExchange(*shared, curves, evaluator.best, self.follower.weights, self._recovery)
             self.supervisor.start("best", best.run)
@@ -271,7 +275,7 @@ class Loops:
         committee = Committee(context, peers, versions, leadership, suspicion)
         standby = Standby(context, versions, leadership)
         process = self._ports.trainer
-        trainer = TrainerClient(context, versions, process, self._threads, self._gpu_lock)
+        trainer = TrainerClient(context, versions, process, self._threads, self._gpu_lock, self._reference.provide)
         self.learner = LearnerLoop(
             context,
             versions,

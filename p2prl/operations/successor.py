@@ -28,7 +28,7 @@ from p2prl.core.runs import Run, all_runs, find_run, runs_called
 from p2prl.errors import ConfigError, StoreError
 from p2prl.founder_code.consent import stored_consent
 from p2prl.node.node import known_addresses, try_reward_code
-from p2prl.node.startup.inheritance import carry_optimiser, link_weights, optimiser_change
+from p2prl.node.startup.inheritance import carry_optimiser, keep_reference, link_weights, optimiser_change
 from p2prl.node.storage.stored_versions import StoredVersions, versions_of
 from p2prl.operations.checks.demonstration_check import check_demonstrations
 from p2prl.operations.checks.objective_check import check_changed_objective
@@ -519,6 +519,8 @@ def _start_from(
         section["saved_steps"] = saved_steps
     if has_warm_start(parent, recipe_of(document, "the successor"), step):
         section["warm_start"] = parent.warm_start_step
+        if recipe_of(document, "the successor").kl_reference_step:
+            section["reference"] = _reference_hash(versions).hex()
     staged = home.start.parent / f".{os.getpid()}"
     try:
         if step:
@@ -535,6 +537,18 @@ def _start_from(
     finally:
         shutil.rmtree(staged, ignore_errors=True)
     return recipe, text
+
+
+def _reference_hash(versions: StoredVersions) -> bytes:
+    """Return the hash of the warm start, and keep its weights where the successor's nodes look for them."""
+    step = versions.recipe.warm_start_step
+    try:
+        return keep_reference(versions)
+    except (ConfigError, StoreError) as error:
+        raise ConfigError(
+            f"the KL penalty refers to version {step}, the warm start, which is not here ({error}). Continue the run on "
+            "a learner that has it, or add --set objective.kl_reference=base"
+        ) from None
 
 
 def _automatic_rate(origin: StoredVersions, step: int, draft: Recipe) -> float:

@@ -230,6 +230,11 @@ class Recipe(Section):
         return (self.parent.warm_start or self.parent.step + 1) if self.warm_start.hash else 0
 
     @property
+    def kl_reference_step(self) -> int:
+        """The version that the KL penalty refers to; 0 for the base model, and without a penalty."""
+        return self.warm_start_step if self.objective.kl_base and self.objective.kl_reference == "warm_start" else 0
+
+    @property
     def warmup_origin(self) -> int:
         """The step from which the warm-up counts. A warm start leaves a new optimiser, also in the middle of a run."""
         return max(0, self.warm_start_step - 1)

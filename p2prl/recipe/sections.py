@@ -338,7 +338,9 @@ class ObjectiveSection(Section):
     reward_noise: Annotated[float, Field(ge=0, le=0.5)] = 0.0
     """Experimental. A reward that is lower by up to this much counts as solved, too."""
     kl_base: Annotated[float, Field(ge=0, le=100)] = 0.0
-    """Experimental. The weight of a per-token KL penalty to the base model. It costs one more forward pass."""
+    """Experimental. The weight of a per-token KL penalty to `kl_reference`. It costs one more forward pass."""
+    kl_reference: Literal["base", "warm_start"] = "base"
+    """The model that this penalty refers to. A new recipe with a penalty and demonstrations gets the warm start."""
     entropy_floor: Annotated[float, Field(ge=0, le=20)] = 0.0
     """Experimental. A penalty raises the entropy of tokens that have less than this, in nats, so that the policy goes on
     exploring."""
@@ -558,6 +560,8 @@ class ParentSection(Section):
     """With `learner.counts_rows`, the steps that grown batches had saved until that version."""
     warm_start: Annotated[int, Field(ge=0, le=2**40)] = 0
     """The earlier version that [warm_start] has made, so that it is not repeated; 0: it is still to be made."""
+    reference: HexHash = ""
+    """The hash of that version's weights, if a KL penalty refers to them."""
 
     @model_validator(mode="after")
     def _is_complete(self) -> "ParentSection":
@@ -567,6 +571,7 @@ class ParentSection(Section):
             or bool(self.step) != bool(self.files)
             or (self.step and not self.swarm)
             or self.warm_start > self.step
+            or (self.reference and not self.warm_start)
         ):
             raise ValueError("it is incomplete; remove it, and let `p2prl recipe continue` write it")
         return self

@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import shlex
+import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -42,6 +43,25 @@ def replace_file(path: Path, data: bytes) -> None:
         with contextlib.suppress(OSError):
             staged.unlink()
         raise StoreError(f"can't write {path}: {error.strerror}; free some disk space") from error
+
+
+def link(source: Path, target: Path) -> None:
+    """Hard-link a file, or else copy it; `target` is whole or absent. Raises FileNotFoundError or StoreError."""
+    staged = target.with_name(f".{target.name}.linked")
+    try:
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        staged.unlink(missing_ok=True)
+        try:
+            os.link(source, staged)
+        except OSError:  # another disk, or one without links
+            shutil.copyfile(source, staged)
+        staged.replace(target)
+    except FileNotFoundError:
+        raise
+    except OSError as error:
+        raise StoreError(f"can't copy {source} to {target.parent}: {error.strerror}; free some space") from error
+    finally:
+        staged.unlink(missing_ok=True)
 
 
 def is_swarm_name(stem: str) -> bool:
@@ -293,6 +313,10 @@ class Home:
     def states(self) -> Path:
         """Full weights of versions, named by the hash of their tensors."""
         return self.weights / "states" / self.swarm
+
+    def reference(self, state: bytes) -> Path:
+        """The weights file of the warm start with this hash, where a KL penalty refers to it."""
+        return self.states / "reference" / state.hex()
 
     @property
     def start(self) -> Path:

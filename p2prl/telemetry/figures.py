@@ -60,7 +60,7 @@ FIGURES: tuple[Figure, ...] = (
            metric="train_entropy"),
     Figure("kl", "KL divergence", "to the sampler", "Per token, between the trained version and the one that generated.",
            metric="train_kl"),
-    Figure("token_kl_base", "KL divergence", "to the base model", "Per token, where the recipe has a KL penalty."),
+    Figure("token_kl_base", "KL divergence", "to the reference", "Per token, to the model of the KL penalty."),
     Figure("ess_ratio", "Effective sample size", "raw", "Share of the batch that counts, by its importance ratios.",
            "%", metric="train_ess_ratio"),
     Figure("ess_ratio_weights", "Effective sample size", "as weighted", "Share that counts, by the objective's weights.",

@@ -65,9 +65,10 @@ def recompute_prox(policy: Policy, rows: Rows, budget: int) -> Rows:
 
 
 def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
-    """Add the base model's log-probs. The backup of the policy's weights takes half the memory of the later gradient."""
+    """Add the log-probs of the KL penalty's reference. The backup of the weights takes half the memory of a gradient."""
+    base = None if policy.adapters else policy.bases  # With LoRA, zero adapters give the base model.
     with swapped_weights(policy, policy.device) as load_weights:
-        load_weights(None if policy.adapters else policy.bases)  # With LoRA, zero adapters give the base model.
+        load_weights(policy.reference or base)
         return replace(rows, batch=replace(rows.batch, base_logp=all_logprobs(policy, rows, budget)))
 
 

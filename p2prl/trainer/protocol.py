@@ -47,12 +47,16 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
 
 
 class Follow(msgspec.Struct, frozen=True, tag=True):
-    """Load the version whose weights are at `path`. The optimiser of a checkpoint before `recovery_step` is not used."""
+    """Load the version whose weights are at `path`. The optimiser of a checkpoint before `recovery_step` is not used.
+
+    `reference` has the weights of the warm start, where the KL penalty of later steps refers to them.
+    """
 
     id: int
     path: str
     version: Version
     recovery_step: int = 0
+    reference: str = ""
 
 
 class CheckpointInfo(msgspec.Struct, frozen=True):

@@ -57,8 +57,9 @@ class RequestServer(ABC):
         if isinstance(request, protocol.OnGroups):
             self._validate(request.step if isinstance(request, protocol.Train | protocol.Audit) else request.unit)
         match request:
-            case protocol.Follow(id, path, version, recovery_step):
+            case protocol.Follow(id, path, version, recovery_step, reference):
                 self._num_imitated = 0
+                self._set_reference(Path(reference) if reference else None)
                 return protocol.Followed(id, version, tuple(self._load_version(Path(path), version, recovery_step)))
             case protocol.Train():
                 if request.is_summed and request.step.group_ids != self._summed_ids:
@@ -114,6 +115,8 @@ class RequestServer(ABC):
     def begin_checkpoint(self, request: protocol.Checkpoint) -> Callable[[], protocol.Checkpointed]: ...
     @abstractmethod
     def _load_version(self, path: Path, version: Version, recovery_step: int) -> list[protocol.Note]: ...
+    @abstractmethod
+    def _set_reference(self, path: Path | None) -> None: ...
     @abstractmethod
     def _train(self, request: protocol.Train) -> protocol.Trained: ...
     @abstractmethod

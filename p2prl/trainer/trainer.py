@@ -171,6 +171,9 @@ class Trainer(RequestServer):
         self._has_followed |= not has_later_checkpoint(self._checkpoints, version)
         return notes
 
+    def _set_reference(self, path: Path | None) -> None:
+        self._policy.reference = map_state(path) if path else None
+
     def _restore_moments(self, recovery_step: int, copied: protocol.CheckpointFile | None = None) -> list[Note]:
         self._before_change()
         max_behind = protocol.max_behind(self._recipe.learner.checkpoint_every)

@@ -299,6 +299,7 @@ class Learning(msgspec.Struct, frozen=True):
     max_step_kl: float = 10.0
     undoes_collapses: bool = True
     num_demonstrations: int = 0
+    has_kl_penalty: bool = False  # towards the warm start
 
 
 class Scenario(msgspec.Struct, frozen=True):

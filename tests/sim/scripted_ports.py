@@ -30,7 +30,7 @@ from p2prl.founder_code.totals import GroupScores, combine, unscored
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.models.chat.char_tokenizer import VOCAB_SIZE, CharTokenizer
-from p2prl.models.state import Payload, fill_state, open_state, write_payloads
+from p2prl.models.state import Payload, fill_state, open_state, state_hash, write_payloads
 from p2prl.planning.engine import Plan
 from p2prl.planning.resources import CHECKPOINT_SIZE_RATIO
 from p2prl.recipe import Recipe
@@ -223,6 +223,7 @@ class LearnerScript(RequestServer):
         self._is_sum_wrong = False
         self._gpu, self._recipe_json = gpu, setup.recipe_json
         self._pace, self._held = pace, base
+        self._reference = b""
         self._weights = base_weights(pace)
         self.start_s = pace.learner_start_s
         self.ready = learning.Ready(base, "cuda" if pace.has_gpu else "none")
@@ -301,6 +302,9 @@ class LearnerScript(RequestServer):
         self._held, self._weights = version, read_version(path)
         return []
 
+    def _set_reference(self, path: Path | None) -> None:
+        self._reference = state_hash(path) if path else b""
+
     def _train(self, request: learning.Train) -> learning.Trained:
         step = request.step
         if self.has_nan_gradients and request.restored is None:
@@ -314,6 +318,8 @@ class LearnerScript(RequestServer):
                 report = msgspec.structs.replace(report, log_ratios=self._summed_ratios)
             if self._is_sum_wrong if request.is_summed else self._is_wrong(step):
                 report.metrics["wrong_gradients"] = 1.0
+        if self._reference:
+            report.metrics["reference"] = float(int.from_bytes(self._reference[:4]))
         self._held = report.version
         return learning.Trained(request.id, report)
 
@@ -323,8 +329,8 @@ class LearnerScript(RequestServer):
         self._weights = weights_of(
             self._weights, request.parent, request.term, [msgspec.msgpack.encode(request.episodes)]
         )
-        state_hash = write_version(Path(request.snapshot), self._weights, fill_state) if request.snapshot else _WRONG
-        self._held = Version(request.term, request.parent.step + 1, state_hash)
+        written = write_version(Path(request.snapshot), self._weights, fill_state) if request.snapshot else _WRONG
+        self._held = Version(request.term, request.parent.step + 1, written)
         return learning.Imitated(request.id, 1 / (1 + request.number), self._held if request.snapshot else None)
 
     def _add(self, unit: StepInput, max_norm: float) -> float:

@@ -155,6 +155,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
     """Return a new recipe with the scenario's settings. Scripted trainers have no adapter, so it trains all weights."""
     numbers = scenario.learning
     content = demonstrations_of(scenario)
+    penalty = {"kl_base": 0.04, "kl_reference": "warm_start"} if numbers.has_kl_penalty else {}
     learner = NEW_RECIPE.learner.model_dump(exclude_unset=True, exclude={"training", "lora"})
     learner |= {key: getattr(numbers, key) for key in numbers.__struct_fields__ if key in LearnerSection.model_fields}
     return Recipe(
@@ -173,7 +174,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             max_new_tokens=numbers.max_new_tokens,
             draws="dictated" if numbers.is_dictated else "free",
         ),
-        objective=NEW_RECIPE.objective,
+        objective=NEW_RECIPE.objective.model_copy(update=penalty),
         warm_start=WarmStartSection(hash=blake3(content).hexdigest() if content else ""),
         learner=LearnerSection(
             **learner,

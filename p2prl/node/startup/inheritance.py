@@ -6,7 +6,6 @@ the middle of a switch does the rest at its next start. What this home lacks com
 """
 
 import contextlib
-import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -23,7 +22,7 @@ from p2prl.node.startup.peer_files import missing_data_files
 from p2prl.node.storage.stored_versions import StoredVersions, versions_of
 from p2prl.recipe import Recipe
 from p2prl.runtime.clock import SystemClock
-from p2prl.runtime.paths import Home, replace_file
+from p2prl.runtime.paths import Home, link, replace_file
 from p2prl.trainer import protocol
 from p2prl.versions.weight_files import why_state_invalid
 
@@ -41,6 +40,8 @@ def inherit(recipe: Recipe, home: Home) -> None:
                 if versions.version(recipe.start.step).hash == recipe.start.hash:
                     link_weights(versions, recipe.start.step, swarm_home.start)
                     break
+    if recipe.parent.reference:
+        _link_reference(recipe, earlier, swarm_home)
     # The swarm that trained those weights.
     origin = next((each for each in earlier if each.recipe.swarm_id.hex() == recipe.parent.origin), None)
     if origin is not None and not any(swarm_home.checkpoints.glob("*.json")):
@@ -49,6 +50,24 @@ def inherit(recipe: Recipe, home: Home) -> None:
         copies = (each.home.data / name for each in earlier)
         if source := next((path for path in copies if _has_hash(path, expected_hash)), None):
             link(source, swarm_home.data / name)
+
+
+def _link_reference(recipe: Recipe, earlier: list[StoredVersions], swarm_home: Home) -> None:
+    state = bytes.fromhex(recipe.parent.reference)
+    for versions in () if swarm_home.reference(state).exists() else earlier:
+        with contextlib.suppress(ConfigError, StoreError):  # it is gone from there
+            if versions.recipe.warm_start_step == recipe.warm_start_step and keep_reference(versions) == state:
+                link(versions.home.reference(state), swarm_home.reference(state))
+                return
+
+
+def keep_reference(versions: StoredVersions) -> bytes:
+    """Put a swarm's warm start at `Home.reference`, and return its hash. Raises as `link_weights` does."""
+    step = versions.recipe.warm_start_step
+    state = bytes.fromhex(versions.recipe.parent.reference) or versions.swarm_containing(step).version(step).hash
+    if not versions.home.reference(state).exists():
+        link_weights(versions.swarm_containing(step), step, versions.home.reference(state))
+    return state
 
 
 def _has_hash(path: Path, expected_hash: str) -> bool:
@@ -147,22 +166,3 @@ def delete_earlier_weights(recipe: Recipe, home: Home, peer: str) -> list[Recipe
             ):
                 shutil.rmtree(folder, ignore_errors=True)
     return deleted
-
-
-def link(source: Path, target: Path) -> None:
-    """Hard-link a file, or else copy it; `target` is whole or absent. Raises FileNotFoundError or StoreError."""
-    staged = target.with_name(f".{target.name}.linked")
-    try:
-        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        staged.unlink(missing_ok=True)
-        try:
-            os.link(source, staged)
-        except OSError:  # another disk, or one without links
-            shutil.copyfile(source, staged)
-        staged.replace(target)
-    except FileNotFoundError:
-        raise
-    except OSError as error:
-        raise StoreError(f"can't copy {source} to {target.parent}: {error.strerror}; free some space") from error
-    finally:
-        staged.unlink(missing_ok=True)

@@ -38,6 +38,7 @@ _UNUSED_KEYS = Rule(training_rules.unused_keys, _learner("learning_rate"))
 _GIVEN_RATE = Rule(training_rules.given_rate, ())
 _RATE_OF_WARM_START = Rule(training_rules.rate_of_warm_start, ("warm_start.learning_rate",))
 _END = Rule(task_rules.end, _learner("last_version counts_rows"))
+_KL_REFERENCE = Rule(task_rules.kl_reference, (task_rules.KL_REFERENCE,))
 _EVALUATION_SIZE = Rule(task_rules.evaluation_size, ("eval.prompts", "eval.completions"))
 
 BEFORE_MODEL = (
@@ -52,6 +53,7 @@ BEFORE_MODEL = (
 )
 # `new_recipe` puts a rule between these two that prepares the model, whose files these rules read.
 AFTER_MODEL = (
+    _KL_REFERENCE,
     Rule(training_rules.kind_of_training, (*_KIND, *_BATCH)),
     Rule(training_rules.rate, _learner("learning_rate warmup_steps")),
     _GIVEN_RATE,
@@ -62,6 +64,7 @@ AFTER_MODEL = (
 # A successor inherits all else, since its weights have been trained that way.
 SUCCESSOR = (
     _UNUSED_KEYS,
+    _KL_REFERENCE,
     Rule(training_rules.successors_batch, _learner("batch_growth")),
     _GIVEN_RATE,
     _RATE_OF_WARM_START,
@@ -70,6 +73,7 @@ SUCCESSOR = (
 )
 FIRST_WITH_SHA256 = "0.10.0"  # Earlier releases refuse a commit of the Hub that has 64 digits.
 FIRST_WITH_AUTO = "0.10.0"
+FIRST_WITH_KL_REFERENCE = "0.10.0"
 _SHA256_COMMIT = re.compile(r"(hf:)?[\w./-]+@[0-9a-f]{64}")
 _FROM_OPTIONS = ("name", "model.", "environment.", "reward.", "tools.", "warm_start.", "eval.sets", "eval.best_by")
 
@@ -98,6 +102,8 @@ def resolve(
     learner = document.get("learner", {})
     if learner.get("learning_rate") == AUTO or "undoes_collapses" in learner:
         set_needs(draft.edit(), FIRST_WITH_AUTO)
+    if "kl_reference" in document.get("objective", {}):
+        set_needs(draft.edit(), FIRST_WITH_KL_REFERENCE)
     return draft
 
 

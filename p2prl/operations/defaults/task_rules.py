@@ -1,4 +1,4 @@
-"""The rules of `resolve.py` that follow from the task: the lengths of completions, the run's end, and evaluations."""
+"""The rules of `resolve.py` that follow from the task: lengths, the KL reference, the run's end, and evaluations."""
 
 import math
 
@@ -11,6 +11,7 @@ from p2prl.operations.defaults.eval_size import MIN_PROMPTS, affordable_size
 from p2prl.recipe.presets import FOR_HUB, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
 
 LENGTH = "sampling.max_new_tokens"
+KL_REFERENCE = "objective.kl_reference"
 TURNS = "environment.max_turns"
 LAST_VERSION = "learner.last_version"
 COUNTS_ROWS = "learner.counts_rows"
@@ -54,6 +55,16 @@ def _lengths_of_episodes(draft: Draft) -> None:
         why = "four rounds of calls and an answer must fit into the model's context"
     for key, value in zip((TURNS, "environment.max_given_tokens", LENGTH), limits, strict=True):
         draft.choose(key, value, why)
+
+
+def kl_reference(draft: Draft) -> None:
+    """A run that has had both a penalty and a warm start keeps what its penalty refers to."""
+    recipe = draft.recipe
+    origin = draft.origin
+    if not (recipe.objective.kl_base and recipe.warm_start.hash) or "kl_reference" in recipe.objective.model_fields_set:
+        return
+    if draft.facts.is_fresh or origin.kl_reference_step or not (origin.objective.kl_base and origin.warm_start.hash):
+        draft.choose(KL_REFERENCE, "warm_start", "a penalty towards the base model would undo the warm start")
 
 
 def end(draft: Draft) -> None:

@@ -99,6 +99,7 @@ class Policy:
         self._learner = learner
         self.ranks = ranks or Ranks()
         self.bases = bases or {}
+        self.reference: Mapping[str, Tensor] | None = None  # the warm start's weights, if a KL penalty refers to them
         self.fixed = fixed or {}
         self.notes: list[str] = []  # The notes name shortcuts that this model does not allow.
         embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]

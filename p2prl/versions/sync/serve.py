@@ -36,6 +36,7 @@ class ServedFiles:
         self._hashing_lock = Lock()
         self.model: Mapping[Hash, ServedFile] = {}  # the base model's files, where the recipe names their hash
         self.best: Mapping[Hash, ServedFile] = {}  # the run's best version, once a peer has asked for it
+        self.reference: Mapping[Hash, ServedFile] = {}  # the warm start, where a KL penalty refers to it
         self.lost: set[Hash] = set()  # contents that were damaged here and have not been fetched again
         self.partials = PieceServer(
             context.transport,
@@ -53,8 +54,8 @@ class ServedFiles:
         """Return the whole file of a content, if it is here."""
         if content_hash in self.model:
             return self.model[content_hash].path
-        if (best := self.best.get(content_hash)) and best.path.exists():
-            return best.path
+        if (kept := self.best.get(content_hash) or self.reference.get(content_hash)) and kept.path.exists():
+            return kept.path
         if self._files.has_content(content_hash):
             return self._files.content_path(content_hash)
         state = self._state_of(content_hash)
@@ -94,7 +95,7 @@ class ServedFiles:
         ]
 
     def _pieces(self, content_hash: Hash) -> tuple[Hash, ...]:
-        if listed := self.model.get(content_hash) or self.best.get(content_hash):
+        if listed := self.model.get(content_hash) or self.best.get(content_hash) or self.reference.get(content_hash):
             return listed.pieces
         contents = (content for manifest in self._versions.manifests() for content in manifest.contents)
         return next((content.pieces for content in contents if content.content_hash == content_hash), ())

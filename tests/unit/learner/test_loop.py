@@ -1,5 +1,6 @@
 """Which groups a step may use and since when they wait, what a version is sent as, which groups are refused."""
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
@@ -48,7 +49,7 @@ def loop_of(stores: Stores, process: Any = None) -> LearnerLoop:
         SimpleNamespace(strikes=tuple),
         nothing,
         SimpleNamespace(checkpoints=None, in_memory=None),
-        TrainerClient(stores.context, stores.versions, process, 1, GpuLock()),
+        TrainerClient(stores.context, stores.versions, process, 1, GpuLock(), lambda: asyncio.sleep(0)),
         1,
         GpuLock(),
         LeaderLoad(stores.context, stores.groups, float),

@@ -121,3 +121,28 @@ def test_a_recovery_never_goes_back_behind_it():
 
     with scores.scripted_scores(scoring):
         play(scenario(1, pace=PACE, num_demonstrations=10, eval_prompts=2, eval_every=4, collapses=(3,)), program)
+
+
+@pytest.mark.parametrize("values", [{}, {"num_learners": 3}], ids=["friends", "public"])
+def test_a_learner_that_missed_it_fetches_the_reference_of_the_kl_penalty(values):
+    async def program(swarm):
+        leader = await half_way(swarm)
+        late = next(number for number in (2, 1) if number != leader)
+        await swarm.kill(late)
+        await reach(swarm, 60)
+        warm = swarm.chain()[0].manifest.version
+        swarm.start(late)
+        assert await swarm.until(
+            lambda: late in swarm.lives and swarm.lives[late].context.home.reference(warm.hash).exists(), 300
+        )
+        for number in set(swarm.lives):
+            await swarm.kill(number)
+        swarm.start(late)
+        assert await swarm.until(lambda: swarm.chain()[-1].node == late, 1800)
+        references = {each.manifest.metrics.get("reference") for each in swarm.chain()[1:]}
+        assert references == {int.from_bytes(warm.hash[:4])}
+
+    play(
+        scenario(3, pace=PACE, num_demonstrations=10, has_kl_penalty=True, max_age=4, shrinks_limits=True, **values),
+        program,
+    )

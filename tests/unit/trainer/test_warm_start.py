@@ -196,3 +196,24 @@ def test_more_demonstrations_get_as_many_steps_as_the_32_on_which_the_rate_was_c
 def test_given_settings_are_used_as_given():
     recipe = changed(ADDITION, warm_start={"epochs": 7, "batch_size": 5, "learning_rate": 3e-7})
     assert schedule(recipe, 40) == Schedule(40, 7, 5, 3e-7)
+
+
+@pytest.mark.parametrize("training", ["full", "lora"])
+def test_a_kl_penalty_refers_to_the_warm_start_in_another_trainer_too(tmp_path, tools, training):
+    recipe = changed(
+        ADDITION,
+        learner={"training": training},
+        warm_start={"batch_size": 13, "learning_rate": 2e-3},
+        objective={"kl_base": 0.04},
+    )
+    first, second = (Policy.load(recipe, tmp_path / "models") for _ in range(2))
+    warm = warmed(Trainer(recipe, first, tmp_path / "first"), recipe, tmp_path / "warm")[-1].version
+    trainer = Trainer(recipe, second, tmp_path / "second")
+
+    def divergence(reference):
+        reply_to(trainer, protocol.Follow(1, str(tmp_path / "warm"), warm, reference=reference))
+        return reply_to(trainer, train_request(2, tools.make_step(second, 4, 1), tmp_path)).report.metrics[
+            "token_kl_base"
+        ]
+
+    assert divergence(str(tmp_path / "warm")) < 1e-9 and divergence("") > 0.01
