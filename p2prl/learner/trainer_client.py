@@ -5,17 +5,34 @@ import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from p2prl.config import NodeConfig
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.learning_signal import EqualRewards
 from p2prl.models.lora_rule import targets_warning
+from p2prl.recipe import Recipe
 from p2prl.records import Hash
 from p2prl.runtime.children import ChildDied
+from p2prl.runtime.paths import Home
 from p2prl.trainer import protocol
 from p2prl.versions.store import Versions
 
 STEP_TIMEOUT_S = 900.0  # The start gets as long, since a large model may load from a slow disk.
+
+
+def trainer_setup(recipe: Recipe, home: Home, config: NodeConfig, threads: int) -> protocol.Setup:
+    return protocol.Setup(
+        recipe_json=recipe.model_dump_json(by_alias=True),
+        models_cache=str(home.models),
+        checkpoints=str(home.checkpoints),
+        threads=threads,
+        pass_tokens=config.learner.pass_tokens,
+        num_ranks=0 if config.learner.gpus == "all" else 1,
+        keep_checkpoints=config.storage.keep_checkpoints,
+    )
 
 
 class TrainerClient:
@@ -72,16 +89,10 @@ class TrainerClient:
             context.log.warning(warning)
         # The previous process may have left temporary files.
         await asyncio.to_thread(self._versions.files.sweep, os.getpid())
-        setup = protocol.Setup(
-            recipe_json=context.recipe.model_dump_json(by_alias=True),
-            models_cache=str(context.home.models),
-            checkpoints=str(context.home.checkpoints),
-            threads=self._threads,
+        setup = replace(
+            trainer_setup(context.recipe, context.home, context.config, self._threads),
             was_killed=self._got_sigkill,
             shares_gpu=self._gpu_lock.shared,
-            pass_tokens=context.config.learner.pass_tokens,
-            num_ranks=0 if context.config.learner.gpus == "all" else 1,
-            keep_checkpoints=context.config.storage.keep_checkpoints,
         )
         ready: protocol.Ready = await self._process.start(setup, timeout_s=STEP_TIMEOUT_S)
         self._got_sigkill = False

@@ -20,6 +20,7 @@ from p2prl.peers.store import Peers
 from p2prl.records import Manifest
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.trust.reputation import short_peer_hash
+from p2prl.versions.chain.credit import credited_workers
 from p2prl.versions.store import Versions
 
 UNSETTLED_STEPS = 32  # the newest ones, whose versions another branch may still replace
@@ -41,7 +42,7 @@ class Tally(msgspec.Struct, frozen=True):
         """Return the tally for the chain of a new head. After a longer rollback, the discarded versions still count."""
         new = takewhile(lambda manifest: manifest.version.step > self.settled_step, newest_first)
         steps = {step: workers for step, workers in self.recent.items() if step <= head_step}
-        steps |= {manifest.version.step: manifest.workers for manifest in new}
+        steps |= {manifest.version.step: credited_workers(manifest) for manifest in new}
         settled_step = max(min(self.settled_step, head_step), head_step - UNSETTLED_STEPS)
         added = Counter(worker for step, workers in steps.items() if step <= settled_step for worker in workers)
         return Tally(

@@ -58,6 +58,7 @@ from p2prl.node.startup.peer_files import (
     outlast_outages,
     serve_data,
 )
+from p2prl.node.startup.trainer_child import trainer_child
 from p2prl.node.status.control import Control, Launcher
 from p2prl.node.status.status_loop import StatusLoop
 from p2prl.node.storage import disk
@@ -77,7 +78,7 @@ from p2prl.planning.resources import child_threads, torchrun_world_size
 from p2prl.recipe import Recipe
 from p2prl.recipe.rates import rate_warning
 from p2prl.records import Hello
-from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
+from p2prl.rollout.engine_client import GpuEngines, engine_children
 from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hinted_vendor, probe, why_gpu_unused
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.clock import SystemClock
@@ -92,7 +93,6 @@ from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.logs import Logs
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog
-from p2prl.trainer import protocol as trainer_messages
 from p2prl.versions.sync.model_files import list_files, serve_model
 from p2prl.web.app import AccessSettings, make_app
 from p2prl.web.logins import ensure_token
@@ -113,9 +113,7 @@ def make_children(
     threads = child_threads(context.config)
     environment = EnvironmentWithCode(context.recipe, context.home, log, context.config.reward)
     engines = engine_children(context.config, log, plan.engine.num_gpus if plan else 1, context.home.compile_environ)
-    module = "p2prl.trainer.process"
-    environ = child_environ(threads) | trainer_messages.ENVIRON | context.home.compile_environ
-    trainer = Child(module, (), trainer_messages.Reply, environ=environ, stderr=log)
+    trainer = trainer_child(threads, context.home, log)
     for child in (*engines, trainer):
         child.on_death = on_death
         child.on_progress = context.log.info

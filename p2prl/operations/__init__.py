@@ -4,7 +4,7 @@ The command line and the Python API both call these functions. Each takes the no
 It returns a typed result or raises a `P2prlError`, and it neither prints nor reads the terminal.
 
     new_recipe.py       new_recipe      write a recipe for a model and a task
-    checks/trial.py     try_recipe      sample the base model, and propose settings
+    checks/trial.py     try_recipe      train any warm start, sample, and propose settings
     successor.py        continue_run    go on from the trained weights with a changed recipe
     members/removal.py  remove_members  replace the invite of a swarm among friends
     runs/evaluate.py    evaluate        score a model on the test set, or compare two

@@ -55,7 +55,7 @@ from p2prl.operations.document import Settings, recipe_of, set_values
 from p2prl.operations.former_requests import former_run
 from p2prl.operations.inputs.adapter import Adapter, find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
-from p2prl.operations.inputs.demonstrations import keep_demonstrations, set_demonstrations
+from p2prl.operations.inputs.demonstrations import keep_demonstrations
 from p2prl.operations.inputs.model_checks import (
     cached_model,
     read_chat_template,
@@ -64,7 +64,7 @@ from p2prl.operations.inputs.model_checks import (
     spell_out_targets,
 )
 from p2prl.operations.inputs.prompt_format import strings_of
-from p2prl.operations.inputs.renewal import renew_reward_code, reward_file_of
+from p2prl.operations.inputs.renewal import read_demonstrations, renew_demonstrations, renew_reward_code, reward_file_of
 from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.inputs.shared_data import share_columns, tell_what_members_get
 from p2prl.operations.inputs.task import Task, make_task, names_data
@@ -317,7 +317,9 @@ def _write_task(home: Home, origin: Origin, request: RecipeRequest, reporter: Re
         keep_trained_out(home, document, copied, stages_of_export(home, exported), reporter)
     elif not request.model:
         keep_trained_out(home, document, copied, stages_of_base(home, copied), reporter)
-    set_demonstrations(home, document, request.demonstrations, request.params, reporter)
+    read_demonstrations(home, document, request.demonstrations, request.params, reporter)
+    if request.demonstrations is None:
+        renew_demonstrations(home, document, copied, reporter)
     share_columns(home, document, copied, lambda recipe: _may_call_reward(home, recipe, request, Reporter()))
     return task
 

@@ -39,6 +39,7 @@ from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
 from p2prl.rollout.group_sampler import SampledBatch, SampledGroup, Sampler, batch_limits, call_seed, next_batch
 from p2prl.rollout.held_out import complete
 from p2prl.runtime.paths import Home
+from p2prl.step_records import DeltaBase
 
 EVAL_BATCH = 64  # completions
 MAX_STARTS = 3  # of an engine that was killed for using too much memory; each time it plans for less
@@ -82,8 +83,12 @@ class StandaloneRollouts:
 
     warning = info
 
-    async def start(self, weights: Path | None = None) -> None:
-        """Load the recipe's version 0, or the export in the folder `weights`. Raises ConfigError or ChildDied."""
+    async def start(self, weights: Path | DeltaBase | None = None) -> None:
+        """Load the recipe's version 0, the export in a folder, or a version's file. Raises ConfigError or ChildDied."""
+        if isinstance(weights, DeltaBase):
+            await self._start(None)
+            await self.engine.load(Path(weights.path), weights.version)
+            return
         if weights is None or not weights.is_dir() or not is_adapter(os.listdir(weights)):
             await self._start(weights)
             return
@@ -273,28 +278,34 @@ def standalone_rollouts(
     return StandaloneRollouts(recipe, home, config, engine, environment, say)
 
 
+@contextlib.asynccontextmanager
+async def ending(rollouts: StandaloneRollouts) -> AsyncIterator[None]:
+    """End the child processes after the block. SIGTERM interrupts it as Ctrl-C does."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    try:
+        yield
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None
+    finally:
+        await rollouts.stop()
+
+
 async def sample_groups(
     rollouts: StandaloneRollouts,
     count: int,
     seed: int,
     weights: Path | None,
     show: Callable[[DecodedGroup, int], None],
-    num_groups: int = 1,
 ) -> list[DecodedGroup]:
-    """Sample and show the groups; the child processes are ended, on SIGTERM too."""
-    task = asyncio.current_task()
-    assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    """Sample and show the groups."""
     groups: list[DecodedGroup] = []
-    try:
+    async with ending(rollouts):
         await rollouts.start(weights)
-        async for group in rollouts.sample(count, seed, num_groups):
+        async for group in rollouts.sample(count, seed):
             groups.append(group)
             show(group, len(groups))
-    except asyncio.CancelledError:
-        raise KeyboardInterrupt from None
-    finally:
-        await rollouts.stop()
     return groups
 
 

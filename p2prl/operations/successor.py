@@ -45,11 +45,16 @@ from p2prl.operations.inputs.data_source import DataSource
 from p2prl.operations.inputs.demonstrations import (
     has_warm_start,
     keep_demonstrations,
-    set_demonstrations,
     settle_warm_start,
 )
 from p2prl.operations.inputs.model_checks import require_room
-from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
+from p2prl.operations.inputs.renewal import (
+    read_demonstrations,
+    renew_data,
+    renew_demonstrations,
+    renew_reward_code,
+    warn_of_edited_demonstrations,
+)
 from p2prl.operations.inputs.shared_data import share_columns, tell_what_members_get
 from p2prl.operations.inputs.stored_rows import demonstrated_tasks
 from p2prl.operations.inputs.trained_rows import keep_trained_out, stages_of
@@ -121,6 +126,10 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     document, before, given = _edited_document(home, parent, parent_text, request, reporter)
     if parent.warm_start.hash or "warm_start" in document:
         start = _first_step(versions_of(home, parent, parent_text), document, request)
+        if request.demonstrations is None and start < parent.warm_start_step:
+            renew_demonstrations(home, document, parent, reporter)
+        elif request.demonstrations is None:
+            warn_of_edited_demonstrations(home, parent, reporter)
         needs_warm_start = settle_warm_start(
             home, document, parent, start, reporter, is_asked_for=bool(request.demonstrations)
         )
@@ -405,7 +414,7 @@ def _edited_document(
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
     renew_data(home, document, folder, given, reporter, demonstrated_tasks(home, parent))
     keep_trained_out(home, document, parent, stages_of(home, parent), reporter)
-    set_demonstrations(home, document, request.demonstrations, request.params, reporter)
+    read_demonstrations(home, document, request.demonstrations, request.params, reporter)
     set_values(document, of_warm_start)
     may_run = request.trust_code is not False and not request.is_dry
     share_columns(

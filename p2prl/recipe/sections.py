@@ -29,6 +29,7 @@ from p2prl.runtime.toml_model import Section
 
 MIXTURE = "mixture"
 MAX_FILLED = 8  # with `fill_step`, a step has at most this many times `groups_per_step` groups
+MAX_NEW_TOKENS = 65536
 MAX_WARM_START_EPOCHS = 100
 AUTO = "auto"
 MAX_AUTOMATIC_RATE = 3e-3
@@ -257,7 +258,7 @@ class WarmStartSection(Section):
 class SamplingSection(Section):
     group_size: Annotated[int, Field(ge=2, le=256)] = 8
     """How many completions are sampled for each prompt."""
-    max_new_tokens: Annotated[int, Field(ge=1, le=65536)] = 32
+    max_new_tokens: Annotated[int, Field(ge=1, le=MAX_NEW_TOKENS)] = 32
     """The most tokens of a completion."""
     temperature: Annotated[float, Field(gt=0, le=10)] = 1.0
     """The sampling temperature."""

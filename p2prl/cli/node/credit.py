@@ -26,7 +26,15 @@ from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import BeforeAndAfter, GivenStatus, Status
-from p2prl.versions.chain.credit import Credit, credit_damage, credit_of, midnight, read_receipt, write_receipt
+from p2prl.versions.chain.credit import (
+    Credit,
+    credit_damage,
+    credit_of,
+    midnight,
+    read_receipt,
+    short_peer_hash,
+    write_receipt,
+)
 from p2prl.versions.chain.table import Journal
 
 
@@ -150,7 +158,8 @@ def _check(versions: StoredVersions, text: str, proof: Path | None) -> None:
             "add the --proof of an old receipt. A version that the swarm gave up counts for nobody"
         )
     before = [manifest for known_step, (_, manifest) in known.items() if known_step <= step]
-    groups = credit_of(before, receipt.signer).groups
+    # A receipt of 0.9.0 also counts the batch that a warm start lists.
+    groups = sum(manifest.workers.count(short_peer_hash(receipt.signer)) for manifest in before)
     of_groups = known[step][1].num_groups
     if groups < claimed.groups and len(before) < step:
         ask = f"Ask {name} for the others: p2prl credit --receipt --proof FILE"
@@ -164,9 +173,10 @@ def _check(versions: StoredVersions, text: str, proof: Path | None) -> None:
             f"the receipt is false: {name} claims {claimed.groups} of {claimed.of_groups} groups, but the versions name "
             f"{groups} of {of_groups}"
         )
+    learned = min(claimed.groups, credit_of(before, receipt.signer).groups)
     echo(
-        f"The receipt is true: up to version {step}, the model learned from {claimed.groups} rollout groups of "
-        f"{name} ({receipt.signer}), {claimed.groups / of_groups:.1%} of the swarm's work."
+        f"The receipt is true: up to version {step}, the model learned from {learned} rollout groups of "
+        f"{name} ({receipt.signer}), {learned / of_groups:.1%} of the swarm's work."
     )
     if added := [entry for entry in before if entry.version.step not in versions.ids]:
         signers = ", ".join(sorted({friendly_name(entry.learner) for entry in added}))

@@ -9,7 +9,7 @@ import click
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import parse_params
 from p2prl.cli.recipe.plan import fit_text
-from p2prl.cli.recipe.trial import command_for, next_steps, trial_text
+from p2prl.cli.recipe.trial import command_for, next_steps, show_trial
 from p2prl.cli.recipe.wizard import run_wizard
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
@@ -218,5 +218,5 @@ def _try(ctx: click.Context, path: Path, recipe: Recipe) -> None:
         echo(f"To try it later, or on a larger computer: {command_for(ctx, 'recipe try', str(path), recipe)} --write")
         echo(next_steps(ctx, str(path), recipe))
     else:
-        echo(trial_text(trial))
+        show_trial(ctx, trial)
         echo(next_steps(ctx, str(path), recipe, can_learn=trial.can_learn))

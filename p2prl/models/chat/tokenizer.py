@@ -5,7 +5,7 @@ chat template and its options, the rules that join them, and the encoding of a p
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -32,6 +32,10 @@ _USER_MESSAGE = "p2prl-said"  # placeholder for the user's next message
 SERVED_MARK = "(?#p2prl)"  # This comment marks the response template that an export has for servers alone.
 _ROLES = ("user", "assistant", "user")
 _PROBE = "State 12 + 7 = ?\n\tna\u00efve \u4f60\u597d  x"
+
+
+class UnknownText(ConfigError):
+    """A tokenizer with a small alphabet has no token for some character."""
 
 
 class Tokenizer(Protocol):
@@ -108,7 +112,7 @@ class FolderTokenizer:
         """Return what `encode_prompt` encodes, with the start token of a plain text."""
         if self.template is not None and not self.keeps_text:
             return self.template.render(messages)
-        has_bos = self.encode_text("?")[:1] == [self._tokenizer.bos_token_id]
+        has_bos = self._probe(self.encode_text, "?")[:1] == [self._tokenizer.bos_token_id]
         return (self._tokenizer.bos_token if has_bos else "") + as_text(messages)
 
     def encode_turn(self, text: str, last: int) -> list[int]:
@@ -143,11 +147,21 @@ class FolderTokenizer:
 
     def encode_text(self, text: str) -> list[int]:
         """Encode the start of a document, without the chat template."""
-        return list(self._tokenizer(text)["input_ids"])
+        return self._encode(text, add_special_tokens=True)
 
     def encode_plain(self, text: str) -> list[int]:
         """Encode exactly this text, without a start token."""
-        return list(self._tokenizer(text, add_special_tokens=False)["input_ids"])
+        return self._encode(text, add_special_tokens=False)
+
+    def _encode(self, text: str, *, add_special_tokens: bool) -> list[int]:
+        try:
+            return list(self._tokenizer(text, add_special_tokens=add_special_tokens)["input_ids"])
+        except Exception as error:
+            if type(error) is not Exception:  # The library `tokenizers` has no class for its own errors.
+                raise
+            raise UnknownText(
+                f"the model's tokenizer can't read {text[:60]!r} ({error}); use characters that it knows, or another model"
+            ) from None
 
     def decode(self, ids: Sequence[int]) -> str:
         known = [token for token in ids if 0 <= token < self._size]
@@ -168,12 +182,19 @@ class FolderTokenizer:
             "special": sorted(self._tokenizer.all_special_ids),
             "stop": self.stop_ids,
             "template": self._tokenizer.chat_template,
-            "probe": self.encode_prompt(_PROBE),
+            "probe": self._probe(self.encode_prompt, _PROBE),
             "turns": (_TURN_RULE, self._turn_probe()),
         }
         if self._options:
             parts["options"] = self._options
         return blake3(json.dumps(parts, sort_keys=True).encode()).digest()
+
+    @staticmethod
+    def _probe(encode: Callable[[str], list[int]], text: str) -> list[int]:
+        try:
+            return encode(text)
+        except UnknownText:
+            return []
 
     def _turn_probe(self) -> list[list[int]]:
         """Encode a turn after each end token, and after none; [] where the template takes no turns."""

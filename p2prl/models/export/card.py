@@ -18,6 +18,7 @@ from p2prl.models.chat.char_tokenizer import ALPHABET
 from p2prl.records import Manifest, Version
 from p2prl.runtime.identity import name_of_digest
 from p2prl.runtime.text import escape
+from p2prl.step_records import DEMONSTRATIONS
 
 NUM_SPANS = 20
 MAX_WORKERS = 200
@@ -79,6 +80,7 @@ class ExportInfo(msgspec.Struct, frozen=True):
     base: str = "BASE"  # that an adapter names
     base_revision: str = ""
     has_modelfile: bool = False
+    prompt_code: str = ""
 
 
 def training_summary(
@@ -89,16 +91,17 @@ def training_summary(
     `recipe`: fields that come from the recipe.
     """
     steps = Counter(manifest.learner for manifest in chain)
-    workers = Counter(tag for manifest in chain for tag in manifest.workers)  # short hashes of peer ids
-    comparable = [manifest for manifest in chain if manifest.version.step > since]
+    trained = [manifest for manifest in chain if DEMONSTRATIONS not in manifest.metrics]  # A warm start uses no group.
+    workers = Counter(tag for manifest in trained for tag in manifest.workers)  # short hashes of peer ids
+    comparable = [manifest for manifest in trained if manifest.version.step > since]
     size = max(1, math.ceil(len(comparable) / NUM_SPANS))
     return Training(
         version=str(version),
         term=version.term,
         step=version.step,
         state_hash=version.hash.hex(),
-        num_groups=_num_groups(chain),
-        num_answers=sum(sum(manifest.group_sizes) for manifest in chain),
+        num_groups=_num_groups(chain) - sum(len(each.group_ids) for each in chain if DEMONSTRATIONS in each.metrics),
+        num_answers=sum(sum(manifest.group_sizes) for manifest in trained),
         learners=tuple(sorted(steps.items(), key=lambda item: (-item[1], item[0]))),
         makers=tuple((name_of_digest(tag), number) for tag, number in workers.most_common(MAX_WORKERS)),
         spans=tuple(_span(comparable[begin : begin + size], scores) for begin in range(0, len(comparable), size)),

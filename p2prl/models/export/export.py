@@ -31,6 +31,7 @@ from p2prl.models.chat.char_tokenizer import write_char_tokenizer
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.export.card import ExportInfo, Training, card
+from p2prl.models.export.card_code import prompt_code
 from p2prl.models.export.export_ollama import Usage, write_modelfile, write_older_forms
 from p2prl.models.export.export_template import export_template
 from p2prl.models.export.served_calls import served_template, vllm_advice
@@ -124,13 +125,15 @@ def export(request: Request, progress: Callable[[str], None]) -> Written:
             kind = _write_adapter(request, files, staged, progress)
         else:
             kind, weights_hash = _write_model(request, files, state, staged, progress)
+        code = ""
         if files.folder is not None:
             tokenizer = FolderTokenizer(files.folder, request.tokenizer_options)
             _write_template(request, tokenizer, staged)
+            code = prompt_code(tokenizer, request.usage, has_stop_strings=bool(request.stop))
             if not request.adapter:
                 _write_for_servers(request, tokenizer, staged, progress)
                 _write_for_ollama(request, tokenizer, staged, progress)
-        _write_card(request, staged, kind, weights_hash)
+        _write_card(request, staged, kind, weights_hash, code)
         for path in (*staged.iterdir(), staged):
             sync(path)
         names = tuple(sorted(path.name for path in staged.iterdir()))
@@ -226,6 +229,9 @@ def _write_adapter(request: Request, files: ModelFiles, staged: Path, progress: 
         pairs |= {architecture.renamed(name, prefixes) or name: pair for name, pair in pairs.items()}
         targets |= find_targets(whole, request.lora.targets)
     write_peft(staged, request.lora, targets, pairs, base)
+    if files.folder is not None:
+        _copy_tokenizer(files.folder, staged)
+    _write_tokenizer(request, files, staged, skeleton.config)
     return "adapter"
 
 
@@ -283,6 +289,15 @@ def _write_config(files: ModelFiles, staged: Path, skeleton: Any, origin: Mappin
     skeleton.config.save_pretrained(staged)
 
 
+def _copy_tokenizer(folder: Path, staged: Path) -> None:
+    """Let transformers write it, which names its class. An adapter has no config.json from which that would follow."""
+    from transformers import AutoTokenizer
+
+    AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False).save_pretrained(staged)
+    if (generation := folder / "generation_config.json").is_file():
+        shutil.copyfile(generation, staged / generation.name)
+
+
 def _write_tokenizer(request: Request, files: ModelFiles, staged: Path, config: Any) -> None:
     """Write the tokenizer, and the settings with which the swarm sampled and ended its completions."""
     from transformers import GenerationConfig
@@ -334,7 +349,7 @@ def _write_for_ollama(
         progress(note)
 
 
-def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) -> None:
+def _write_card(request: Request, staged: Path, kind: str, weights_hash: str, code: str) -> None:
     training = request.training
     is_builtin = request.source == "builtin:addition"
     num_averaged = 1 + len(request.earlier)
@@ -349,6 +364,7 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) ->
         base=base.name,
         base_revision=base.revision,
         has_modelfile=(staged / "Modelfile").is_file(),
+        prompt_code=code,
     )
     (staged / "README.md").write_text(card(training, facts), "utf-8")
     record = {

@@ -29,11 +29,16 @@ PREFERRED_WORDS = ("tools", "tool_call", "</think>")
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """How the recipe sampled. `preamble` has its system prompt and few-shot turns."""
+    """How the recipe sampled. `preamble` has its system prompt and few-shot turns.
+
+    `question` is the user's message, with each column's name between two null characters.
+    """
 
     preamble: tuple[dict[str, str], ...] = ()
     temperature: float = 1.0
     max_completion_tokens: int = 0
+    max_new_tokens: int = 256
+    question: str = "\0prompt\0"
 
 
 def write_modelfile(

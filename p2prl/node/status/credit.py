@@ -14,6 +14,7 @@ from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.chain.credit import (
     RECENT_VERSIONS,
     Credit,
+    credited_workers,
     midnight,
 )
 
@@ -22,7 +23,7 @@ class Shares:
     """Each node's share of the recent training data. It comes from signed manifests, so all nodes agree on it."""
 
     def __init__(self, newest_first: Iterable[Manifest]) -> None:
-        workers = [each.workers for each in islice(newest_first, RECENT_VERSIONS)]
+        workers = [credited_workers(each) for each in islice(newest_first, RECENT_VERSIONS)]
         self.num_steps = len(workers)
         self._groups = Counter(chain.from_iterable(workers))
         self._total = self._groups.total()

@@ -1,4 +1,4 @@
-"""Measure how many groups have nonzero advantages under a recipe's base model, and propose settings."""
+"""Measure how many groups have nonzero advantages when a recipe's reinforcement learning begins, and propose settings."""
 
 import asyncio
 import math
@@ -6,16 +6,17 @@ import os
 import shlex
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 import tomlkit
+from msgspec.structs import replace
 
 from p2prl import config as configs
 from p2prl import recipe as recipes
-from p2prl.environments.display import DecodedCompletion, DecodedGroup
+from p2prl.environments.display import DecodedCompletion, DecodedGroup, readable
 from p2prl.errors import ConfigError
 from p2prl.evaluation.conditions import whole_groups
 from p2prl.evaluation.ranking import is_penalty
@@ -23,14 +24,23 @@ from p2prl.evaluation.results import Score
 from p2prl.evaluation.summary import flat_function_warnings, join_by_prompt, score_of
 from p2prl.evaluation.symptoms import are_solved, is_cut_harmless
 from p2prl.operations.checks.reward_baselines import reward_exploits
+from p2prl.operations.checks.warm_start_trial import LocalWarmStart, start_weights, train_warm_start
 from p2prl.operations.consent import require_consent
 from p2prl.operations.defaults.draft import Choice
 from p2prl.operations.defaults.explanations import recall_choices, remember_choices
 from p2prl.operations.document import set_values
+from p2prl.operations.inputs.renewal import warn_of_edited_demonstrations
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
+from p2prl.operations.standalone_rollouts import (
+    StandaloneRollouts,
+    ending,
+    require_rewards,
+    standalone_rollouts,
+    with_sampling,
+)
 from p2prl.operations.upgrade import upgraded
 from p2prl.recipe import Recipe
+from p2prl.recipe.sections import MAX_WARM_START_EPOCHS
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
@@ -42,6 +52,8 @@ WEAK = 0.1  # below this share, the model can't learn
 SOLVED = 0.5  # of the highest reward; above it, tasks without signal are too easy rather than too hard
 MANY_CUT = 0.05  # share of truncated completions above which the length limit is doubled
 TEACH = "A few dozen solved examples can get it started: write the recipe again with --demonstrations FILE."
+TEACH_MORE = "A better warm start can change that."
+HELD_OUT_SAMPLES = 4
 NUM_TASKS = 64
 MIN_TASKS = 4
 
@@ -62,6 +74,19 @@ class Proposal(NamedTuple):
     why: str
 
 
+class WarmStartTrial(NamedTuple):
+    """`score` and `examples` are of test prompts. The losses are per token, as in `LocalWarmStart`."""
+
+    num_demonstrations: int
+    epochs: int
+    final_loss: float
+    new_rows_loss: float
+    advice: str
+    score: Score
+    num_prompts: int
+    examples: list[DecodedGroup]
+
+
 class Trial(NamedTuple):
     """`shares`: of groups with signal, by group size. `cut`: the share of truncated completions."""
 
@@ -73,21 +98,28 @@ class Trial(NamedTuple):
     proposals: list[Proposal]
     score: Score
     warnings: list[str]
+    warm_start: WarmStartTrial | None = None
 
     @property
     def can_learn(self) -> bool:
-        return bool(self.recipe.warm_start.hash) or max(self.shares.values()) >= WEAK
+        """A good warm start is worth a run, which publishes it, also if it leaves nothing to learn."""
+        return max(self.shares.values()) >= WEAK or (
+            self.warm_start is not None and self.warm_start.score.reward > SOLVED
+        )
 
 
 def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
-    """Sample a group for each of some prompts, and summarise their rewards."""
+    """Train the warm start if one is due, sample a group for each of some prompts, and summarise their rewards."""
     recipe, _ = upgraded(home, *recipes.find(request.recipe, (home.recipes,)), reporter)
     if request.writes and not Path(request.recipe).is_file():
         raise ConfigError(
             f"{request.recipe} is not a file, so nothing can be written into it: make one with p2prl recipe new"
         )
     require_consent(home, recipe, request.recipe, request.trust_code, reporter)
-    sampled = join_by_prompt(_sample(home, recipe, request.num_prompts, reporter))
+    warn_of_edited_demonstrations(home, recipe, reporter)
+    samples = _sample(home, recipe, request.num_prompts, reporter)
+    warm_start = samples.warm_start
+    sampled = join_by_prompt(samples.groups)
     require_rewards(sampled)
     # An unscored completion has the mean reward of its group, as in training.
     groups = [group.answers for group in sampled if group.rewards]
@@ -96,9 +128,10 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
         reporter.warn(f"{len(sampled) - len(groups)} prompts got no reward. See why: {command}")
     score = score_of(sampled, recipe.reward.functions)
     shares = {size: signal_share(groups, size) for size in SIZES}
-    # A warm start changes both the rewards and the lengths, so the base model says nothing about the settings.
-    is_judged = not recipe.warm_start.hash
-    proposals = propose(recipe, groups, shares) if is_judged else []
+    solved = are_solved([(completion.reward, completion.rewards) for group in groups for completion in group])
+    is_weak = max(shares.values()) < GOOD and fmean(solved) < SOLVED
+    min_length = 2 * warm_start.longest_reply if warm_start else 1
+    proposals = _for_warm_start(recipe, warm_start, is_weak=is_weak) or propose(recipe, groups, shares, min_length)
     if request.writes:
         written = changes(recipe, proposals)
         write_into(Path(request.recipe), written)
@@ -112,34 +145,90 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
         num_tasks=len(groups),
         shares=shares,
         verdict=verdict_on(recipe, score, groups, shares) + caveat,
-        cut=cut_share(recipe, groups) if is_judged else 0.0,
+        cut=cut_share(recipe, groups),
         proposals=proposals,
         score=score,
-        warnings=exploits + (flat_function_warnings(sampled, recipe.reward.functions) if is_judged else []),
+        warnings=exploits + flat_function_warnings(sampled, recipe.reward.functions),
+        warm_start=_judged(recipe, warm_start, samples.held_out) if warm_start else None,
     )
 
 
-def _sample(home: Home, recipe: Recipe, count: int, reporter: Reporter) -> list[DecodedGroup]:
-    """Return groups that give each prompt as many completions as the largest size; after Ctrl-C, for those that are done."""
+@dataclass
+class _Samples:
+    groups: list[DecodedGroup] = field(default_factory=list)
+    held_out: list[DecodedGroup] = field(default_factory=list)
+    warm_start: LocalWarmStart | None = None
+
+
+def _sample(home: Home, recipe: Recipe, count: int, reporter: Reporter) -> _Samples:
+    """Give each prompt as many completions as the largest size; after Ctrl-C, return those that are done."""
     settings, _ = configs.load(home.config_file, os.environ)
     home.create()
-    groups: list[DecodedGroup] = []
+    samples = _Samples()
     num_groups, size = whole_groups(recipe, SIZES[-1])
 
-    def keep(group: DecodedGroup, number: int) -> None:
-        groups.append(group)
-        if number % (GROUPS_PER_BATCH * num_groups) == 0 or number == count * num_groups:
-            reporter.count_prompts(number // num_groups, count)
+    async def run(rollouts: StandaloneRollouts, log: IO[bytes]) -> None:
+        async with ending(rollouts):
+            if recipe.awaits_warm_start(recipe.start.step):
+                samples.warm_start = await train_warm_start(home, recipe, settings, log, reporter)
+                await rollouts.start(samples.warm_start.weights)
+                num_tested = min(count, rollouts.num_held_out or count)
+                reporter.note(
+                    f"scoring {num_tested} test prompts, and then sampling groups for {count} training prompts"
+                )
+                async for batch in rollouts.held_out(num_tested, HELD_OUT_SAMPLES, 0):
+                    samples.held_out += batch
+                    reporter.count_prompts(len(samples.held_out), num_tested)
+            else:
+                await rollouts.start(start_weights(home, recipe))
+            async for group in rollouts.sample(count, 0, num_groups):
+                samples.groups.append(group)
+                number = len(samples.groups)
+                if number % (GROUPS_PER_BATCH * num_groups) == 0 or number == count * num_groups:
+                    reporter.count_prompts(number // num_groups, count)
 
     with open_log(home) as log:
         rollouts = standalone_rollouts(with_sampling(recipe, group_size=size), home, settings, reporter.note, log)
         rollouts.fix_reward_step()
         try:
-            asyncio.run(sample_groups(rollouts, count, 0, None, keep, num_groups))
+            asyncio.run(run(rollouts, log))
         except KeyboardInterrupt:
-            if len(groups) < MIN_TASKS * num_groups:
+            if len(samples.groups) < MIN_TASKS * num_groups:
                 raise
-    return groups
+    return samples
+
+
+def _judged(recipe: Recipe, warm_start: LocalWarmStart, held_out: list[DecodedGroup]) -> WarmStartTrial:
+    """The examples are the first completions of the prompts with the lowest, the median and the highest reward."""
+    require_rewards(held_out)
+    firsts = [replace(group, answers=group.answers[:1]) for group in held_out if group.rewards]
+    firsts.sort(key=lambda group: group.answers[0].reward)
+    return WarmStartTrial(
+        num_demonstrations=warm_start.plan.num_rows,
+        epochs=warm_start.plan.epochs,
+        final_loss=warm_start.final_loss,
+        new_rows_loss=warm_start.new_rows_loss,
+        advice=warm_start.advice,
+        score=score_of(held_out, recipe.reward.functions),
+        num_prompts=len(firsts),
+        examples=[readable(firsts[place], recipe) for place in sorted({0, len(firsts) // 2, len(firsts) - 1})],
+    )
+
+
+def _for_warm_start(recipe: Recipe, warm_start: LocalWarmStart | None, *, is_weak: bool) -> list[Proposal]:
+    """Propose a longer warm start where it is needed. Other settings must then wait for its result."""
+    if warm_start is None or warm_start.has_learned_rows or not is_weak:
+        return []
+    epochs = min(2 * warm_start.plan.epochs, MAX_WARM_START_EPOCHS)
+    why = "the model fails most prompts, and has not learned its demonstrations yet"
+    return [Proposal("warm_start.epochs", epochs, why)] if epochs > warm_start.plan.epochs else []
+
+
+def score_text(score: Score) -> str:
+    parts = ", ".join(
+        f"{name} {mean:.2f} +- {score.function_errors[name]:.2g}" for name, mean in score.functions.items()
+    )
+    return f"{score.reward:.2f} +- {score.error:.2g}" + (f" ({parts})" if parts else "")
 
 
 def signal_share(groups: Sequence[Sequence[DecodedCompletion]], size: int) -> float:
@@ -161,22 +250,17 @@ def verdict_on(
     recipe: Recipe, score: Score, groups: Sequence[Sequence[DecodedCompletion]], shares: dict[int, float]
 ) -> str:
     best = max(shares.values())
-    parts = ", ".join(
-        f"{name} {mean:.2f} +- {score.function_errors[name]:.2g}" for name, mean in score.functions.items()
-    )
-    summary = f"The model's mean reward is {score.reward:.2f} +- {score.error:.2g}" + (f" ({parts})" if parts else "")
+    whose = "On training prompts, the" if recipe.warm_start.hash else "The model's"
+    summary = f"{whose} mean reward is {score_text(score)}"
     summary += f". In groups of {SIZES[-1]} completions, rewards differed for {best:.0%} of {len(groups)} prompts."
-    if recipe.warm_start.hash:
-        return (
-            f"{summary} That is the model before its warm start. `p2prl report` will show what the demonstrations add."
-        )
+    teach = TEACH_MORE if recipe.warm_start.hash else TEACH
     goals = [recipe.eval.best_by] if recipe.eval.best_by else recipe.reward.functions
     goals = [name for name in goals if not is_penalty(recipe, name)]
     values = {name: {each.rewards.get(name) or 0.0 for group in groups for each in group} for name in goals}
     if unearned := [name for name, seen in values.items() if len(seen) == 1 and max(seen) <= 0]:
         summary += f" No completion earned anything from {', '.join(unearned)}."
         if best >= WEAK:
-            return f"{summary} At first it can learn only what the other functions pay for. {TEACH}"
+            return f"{summary} At first it can learn only what the other functions pay for. {teach}"
     if best >= GOOD:
         return f"{summary} It can learn from them."
     if best >= WEAK:
@@ -187,7 +271,7 @@ def verdict_on(
         remedy = "If no completion can earn more, take harder tasks; if one can, take easier ones."
         return f"{summary} It can't learn from them. {remedy}"
     others = "Or take easier tasks, a stronger model, or a reward for partial success."
-    return f"{summary} It can't learn from them. {TEACH} {others}"
+    return f"{summary} It can't learn from them. {teach} {others}"
 
 
 def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> float:
@@ -199,7 +283,9 @@ def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> 
     return 0.0 if both and is_cut_harmless(recipe, fmean(cut), both, fmean(solved)) else fmean(cut)
 
 
-def propose(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]], shares: dict[int, float]) -> list[Proposal]:
+def propose(
+    recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]], shares: dict[int, float], min_length: int = 1
+) -> list[Proposal]:
     """Return the settings that the trial supports, including those that the recipe has already."""
     size, why = _group_size(recipe, shares)
     proposals = [Proposal("sampling.group_size", size, why)]
@@ -213,8 +299,8 @@ def propose(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]], share
         if truncated_share > MANY_CUT:
             length = 2 * longest
             why = f"{truncated_share:.0%} of the completions were truncated at {longest} tokens"
-        elif 4 * p99_length <= longest:
-            length = 2 * p99_length
+        elif max(4 * p99_length, 2 * min_length) <= longest:
+            length = max(2 * p99_length, min_length)
             why = f"{why}, and room for more costs memory"
         proposals.append(Proposal("sampling.max_new_tokens", length, why))
     return proposals

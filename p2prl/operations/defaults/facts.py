@@ -1,13 +1,21 @@
 """What the rules of `resolve.py` know about a request, its model, its data and this machine."""
 
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from p2prl.founder_code.agents.habits import Habits
 from p2prl.models.shape import Shape
 from p2prl.operations.defaults.gpus import GpuChoice
 from p2prl.planning.machine import Hardware
 from p2prl.recipe import Recipe
+
+
+class Demonstrated(NamedTuple):
+    """The tokens in the longest replies and in the longest prompt of the demonstrations."""
+
+    replies: list[int]
+    prompt: int
+    model_can_think: bool
 
 
 class Lookups(Protocol):
@@ -17,6 +25,7 @@ class Lookups(Protocol):
     def machine(self) -> Hardware | None: ...  # None leaves the kind of training as it is.
     def num_rows(self, recipe: Recipe) -> int | None: ...  # of a single data set
     def held_out_size(self, recipe: Recipe) -> tuple[int, float] | None: ...  # test rows, and characters in a prompt
+    def demonstrated(self, recipe: Recipe) -> Demonstrated | None: ...
     def reads_trainer_state(self, recipe: Recipe) -> bool: ...
     def scores_one_by_one(self, recipe: Recipe) -> bool: ...
 
@@ -36,7 +45,7 @@ class KnownShape:
     def num_rows(self, recipe: Recipe) -> None:
         return None
 
-    held_out_size = num_rows
+    held_out_size = demonstrated = num_rows
 
     def reads_trainer_state(self, recipe: Recipe) -> bool:
         return False

@@ -53,6 +53,7 @@ BEFORE_MODEL = (
 )
 # `new_recipe` puts a rule between these two that prepares the model, whose files these rules read.
 AFTER_MODEL = (
+    Rule(task_rules.demonstrated_length, (task_rules.LENGTH,)),
     _KL_REFERENCE,
     Rule(training_rules.kind_of_training, (*_KIND, *_BATCH)),
     Rule(training_rules.rate, _learner("learning_rate warmup_steps")),

@@ -9,9 +9,11 @@ from p2prl.operations.defaults.agent_turns import agent_turns
 from p2prl.operations.defaults.draft import Draft
 from p2prl.operations.defaults.eval_size import MIN_PROMPTS, affordable_size
 from p2prl.recipe.presets import FOR_HUB, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
+from p2prl.recipe.sections import MAX_NEW_TOKENS
 
 LENGTH = "sampling.max_new_tokens"
 KL_REFERENCE = "objective.kl_reference"
+MIN_DEMONSTRATED_TOKENS = 64
 TURNS = "environment.max_turns"
 LAST_VERSION = "learner.last_version"
 COUNTS_ROWS = "learner.counts_rows"
@@ -55,6 +57,26 @@ def _lengths_of_episodes(draft: Draft) -> None:
         why = "four rounds of calls and an answer must fit into the model's context"
     for key, value in zip((TURNS, "environment.max_given_tokens", LENGTH), limits, strict=True):
         draft.choose(key, value, why)
+
+
+def demonstrated_length(draft: Draft) -> None:
+    """Leave room for twice the longest demonstrated reply. More costs memory, and time for completions that never end."""
+    recipe = draft.recipe
+    facts = draft.facts
+    is_new = recipe.warm_start.hash not in ("", draft.origin.warm_start.hash)
+    if not is_new or LENGTH in draft.given or facts.source.startswith("builtin:"):
+        return
+    if (shown := facts.lookups.demonstrated(recipe)) is None:
+        return
+    current = recipe.sampling.max_new_tokens
+    given_tokens = recipe.max_completion_tokens - recipe.max_sampled_tokens
+    room = facts.lookups.shape(recipe.model.source).max_positions - given_tokens - 2 * shown.prompt
+    room = max(current, min(room // recipe.environment.max_turns, MAX_NEW_TOKENS))
+    longest = max((length for length in shown.replies if length <= room), default=0)  # Others are left out anyway.
+    length = min(room, max(MIN_DEMONSTRATED_TOKENS, 32 * math.ceil(2 * longest / 32)))
+    may_shrink = longest and facts.has_own_data and not (shown.model_can_think or recipe.has_tools)
+    if length > current or (length < current and may_shrink):
+        draft.choose(LENGTH, length, f"the longest demonstrated reply has about {longest} tokens")
 
 
 def kl_reference(draft: Draft) -> None:

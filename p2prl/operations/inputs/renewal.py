@@ -1,4 +1,4 @@
-"""Bring a founder's changes into a copy of a recipe: functions added to its reward file, and changed data."""
+"""Bring a founder's changes into a copy of a recipe: new reward functions, and changed data or demonstrations."""
 
 import json
 import os
@@ -8,13 +8,15 @@ from pathlib import Path
 from tomlkit import TOMLDocument
 
 from p2prl.data import canonical
+from p2prl.data.demonstrations import file_name
 from p2prl.errors import ConfigError
 from p2prl.founder_code import consent
 from p2prl.founder_code.gather import gather
 from p2prl.founder_code.source import outline
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.operations.document import Settings, recipe_of, set_values
-from p2prl.operations.inputs.data_source import DataSource, recall
+from p2prl.operations.inputs.data_source import DataSource, absolute, file_states, recall, remember
+from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX, set_demonstrations
 from p2prl.operations.inputs.model_checks import cached_model
 from p2prl.operations.inputs.prompt_format import set_format, strings_of
 from p2prl.operations.inputs.reward_file import RewardFile, renew_reward
@@ -154,6 +156,41 @@ def renew_data(
     if model and (template := FolderTokenizer(model, recipe.model.tokenizer_options).template):
         for note in set_format(document, recipe, template, strings):
             reporter.note(note)
+
+
+def read_demonstrations(
+    home: Home, document: TOMLDocument, source: str | None, params: Settings, reporter: Reporter
+) -> None:
+    """Do as `set_demonstrations` does, and remember where they came from."""
+    set_demonstrations(home, document, source, params, reporter)
+    if source:
+        name = absolute(source)
+        known = DataSource(train=name, params=dict(params), files=file_states(name))
+        remember(home, file_name(document.unwrap()["warm_start"]["hash"]), known)
+
+
+def renew_demonstrations(home: Home, document: TOMLDocument, before: Recipe, reporter: Reporter) -> None:
+    """Read the demonstrations of the recipe `before` again, if their file or the data has changed."""
+    recipe = recipe_of(document, LABEL)
+    if not before.warm_start.hash or recipe.warm_start.hash != before.warm_start.hash:
+        return
+    if (known := recall(home, file_name(before.warm_start.hash))) is None:
+        reporter.note(
+            "The demonstrations are those that were stored. To read a corrected file, add --demonstrations FILE"
+        )
+    elif known.was_edited or (known.train.startswith(COLUMN_PREFIX) and recipe.environment != before.environment):
+        reporter.note(f"The demonstrations have changed, so {known.train} is read again.")
+        read_demonstrations(home, document, known.train, known.params, reporter)
+
+
+def warn_of_edited_demonstrations(home: Home, recipe: Recipe, reporter: Reporter) -> None:
+    known = recall(home, file_name(recipe.warm_start.hash)) if recipe.warm_start.hash else None
+    if known and known.was_edited:
+        reporter.warn(
+            f"{known.train} has changed, and the recipe has the demonstrations as they were. To make the warm start from the "
+            f"new ones, write the recipe again, or let its run go on with `recipe continue --version "
+            f"{recipe.warm_start_step - 1}`."
+        )
 
 
 def _earlier_test(home: Home, recipe: Recipe, name: str) -> str:

@@ -44,6 +44,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
+from p2prl.step_records import DeltaBase
 
 GENERATED_PROMPTS = 256  # test prompts for an environment that generates unlimited ones
 MAX_SAMPLES = 256
@@ -236,9 +237,7 @@ async def _score(
     """Return a group for each prompt, and warnings."""
     try:
         reporter.note(f"evaluating {model.name}")
-        await rollouts.start(model.folder)
-        if model.version is not None and model.state is not None:
-            await rollouts.engine.load(model.state, model.version)
+        await rollouts.start(DeltaBase(model.version, str(model.state)) if model.version else model.folder)
         groups = await _complete(rollouts, recipe, request, reporter)
         if (share := _share_failed(groups)) > MANY_LOST:
             reporter.note(f"scoring failed for {share:.0%} of the completions, so the evaluation is repeated")

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from p2prl.core.lineage import Lineage
-from p2prl.data.prompt_template import has_own_words
+from p2prl.data.prompt_template import fields, has_own_words, render
 from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.evaluation.curves.curves import recipe_changes
 from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL
@@ -34,6 +34,7 @@ from p2prl.operations.inputs.stored_rows import common_preamble
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Export
 from p2prl.recipe import Recipe
+from p2prl.recipe.warm_start import template_of
 from p2prl.records import Version
 from p2prl.runtime.failure import raise_failure
 from p2prl.runtime.paths import Home
@@ -277,9 +278,16 @@ def build_export_request(
             preamble=common_preamble(versions.home, recipe),
             temperature=recipe.sampling.temperature,
             max_completion_tokens=recipe.max_completion_tokens,
+            max_new_tokens=recipe.sampling.max_new_tokens,
+            question=marked_question(template_of(recipe) or "{prompt}"),
         ),
     }
     return msgspec.json.encode(request)
+
+
+def marked_question(template: str) -> str:
+    """Return a template as `Usage.question`."""
+    return render(template, {name: f"\0{name}\0" for name in fields(template)}, "the card")[-1]["content"]
 
 
 def _read_from_text(recipe: Recipe, home: Home) -> list[str]:

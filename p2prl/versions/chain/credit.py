@@ -25,7 +25,7 @@ from p2prl.errors import BadRecord, PeerError
 from p2prl.records import Count, Hash, Manifest, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
-from p2prl.step_records import LearnerRow
+from p2prl.step_records import DEMONSTRATIONS, LearnerRow
 from p2prl.telemetry.status import StepRow, finite
 from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.chain.table import Journal, Row
@@ -60,9 +60,15 @@ def credit_in(manifest: Manifest, peer: str) -> Credit:
     """Count the groups of one version. Versions of 0.1.0 name no workers, and count for nobody."""
     workers = manifest.workers if len(manifest.workers) == len(manifest.group_ids) else ()
     tag = short_peer_hash(peer)
-    groups = workers.count(tag)
-    completions = sum(size for worker, size in zip(workers, manifest.group_sizes, strict=False) if worker == tag)
+    credited = credited_workers(manifest) if workers else ()
+    groups = credited.count(tag)
+    completions = sum(size for worker, size in zip(credited, manifest.group_sizes, strict=False) if worker == tag)
     return Credit(groups, len(workers), int(groups > 0), completions)
+
+
+def credited_workers(manifest: Manifest) -> tuple[bytes, ...]:
+    """Return the worker of each group that was trained on. A warm start lists a batch, but learns nothing from it."""
+    return () if DEMONSTRATIONS in manifest.metrics else manifest.workers
 
 
 def credits_peer(manifest: Manifest, peer: str) -> bool:

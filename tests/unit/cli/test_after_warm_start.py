@@ -3,16 +3,19 @@
 from pathlib import Path
 
 import pytest
+from transformers import AutoTokenizer
 
 from p2prl import recipe as recipes
 from p2prl.models.state import state_hash
 from p2prl.node.startup.inheritance import inherit
 from p2prl.runtime.paths import Home
+from tests import tiny_model
 from tests.unit.cli.homes import add_versions
 from tests.unit.cli.test_demonstrations import SOLVED, continued, files, found_from_file, new, sums, trained, write  # noqa: F401
 
 pytestmark = pytest.mark.slow
 PENALTY = ("--set", "objective.kl_base=0.04")
+THINKS = "{% for m in messages %}{{ m.content }} w1 {% endfor %}{% if add_generation_prompt %}<think> {% endif %}"
 
 
 def test_a_new_penalty_refers_to_the_warm_start_in_every_later_stage():
@@ -36,3 +39,45 @@ def test_a_stored_run_keeps_the_reference_that_it_had():
     add_versions(Home.locate("home").of(parent.swarm_id), 2, (1, 2), recipe=parent)
     recipe, _ = continued("--set", "learner.learning_rate=1e-5")
     assert recipe.kl_reference_step == 0 and recipe.needs == "0.9.0"
+
+
+def test_a_corrected_file_is_read_again_only_for_a_new_warm_start():
+    parent = trained(*SOLVED)
+    write("solved.jsonl", [row | {"completion": "222"} for row in sums(10, 13, "completion")])
+    recipe, said = continued("--set", "learner.learning_rate=1e-5")
+    assert recipe.warm_start == parent.warm_start and "solved.jsonl has changed" in said
+    assert "\u27e6222" in new("copy", "--from", "mine.toml")[1]
+    recipe, said = continued("--version", "0")
+    assert recipe.warm_start.hash != parent.warm_start.hash and "\u27e6222" in said
+
+
+def test_replies_from_a_column_follow_the_corrected_data():
+    trained("--data", "rows.jsonl", "--demonstrations", "column:answer")
+    write("rows.jsonl", [row | {"answer": "222"} for row in sums(10, 30)])
+    assert "\u27e6222" in continued("--version", "0")[1]
+
+
+@pytest.mark.parametrize(
+    ("num_words", "words", "limits"),
+    [
+        (20, (), range(42, 128)),
+        (300, (), range(602, 700)),
+        (20, ("--set", "sampling.max_new_tokens=30"), [30]),
+        (20, ("--chat-template", THINKS), [1024]),
+    ],
+)
+def test_a_new_recipe_has_room_for_twice_the_longest_reply(num_words, words, limits):
+    rows = [{"prompt": f"w{number}", "answer": "w7"} for number in range(20, 50)]
+    write("rows.jsonl", rows[:-4])
+    write("test.jsonl", rows[-4:])
+    thought = "<think> w8 </think> " * (THINKS in words)
+    write(
+        "solved.jsonl",
+        [{"prompt": "w20", "completion": thought + " ".join(["w7"] * count)} for count in (2, num_words, 5000)],
+    )
+    model = tiny_model.make(Path("tiny"))
+    tokenizer = AutoTokenizer.from_pretrained(model)
+    tokenizer.add_tokens(["<think>", "</think>"] if thought else [])
+    tokenizer.save_pretrained(model)
+    recipe, _ = new("mine", "--model", f"folder:{model}", *SOLVED, *words)
+    assert recipe.sampling.max_new_tokens in limits

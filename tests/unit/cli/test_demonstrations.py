@@ -184,13 +184,6 @@ def test_a_recipe_without_usable_demonstrations_is_not_written(words, cause, mon
     assert result.exit_code and cause in result.output and not Path("mine.toml").exists()
 
 
-def test_a_trial_neither_judges_nor_tunes_by_the_base_model():
-    recipe, _ = new("mine", *SOLVED)
-    trial = json.loads(run("recipe", "try", "mine.toml", "--prompts", "4", "--write", "--json").splitlines()[-1])
-    assert "before its warm start" in trial["verdict"] and not trial["proposals"]
-    assert recipes.load(Path("mine.toml")) == recipe
-
-
 @pytest.mark.parametrize(
     ("words", "step"),
     [

@@ -29,7 +29,7 @@ class SmallTrainer:
 
 async def warm_start(trainer: Any, lengths: list[int]) -> FittingSteps:
     episodes = [Episode((5,) * (length - 1), ((number,),)) for number, length in enumerate(lengths)]
-    steps = FittingSteps(episodes, trainer)
+    steps = FittingSteps(episodes, trainer.request)
     for request in imitation_requests(find("addition")[0], episodes, factories.BASE, 1, Path("snapshot")):
         await steps.step(request)
     return steps
@@ -43,6 +43,15 @@ async def test_all_but_the_long_ones_are_trained_on(num_short: int) -> None:
     assert len({episode for request in trainer.made if request.rate for episode in request.episodes}) == num_short
     assert [request.number for request in trainer.made] == list(range(len(trainer.made)))
     assert trainer.made[-1].snapshot
+
+
+async def test_long_ones_are_trained_on_once_a_shortage_has_passed() -> None:
+    class Recovering(SmallTrainer):
+        async def request(self, make: Callable[[int], protocol.Imitate]) -> protocol.Imitated:
+            self.max_length = 100 if len(self.made) < 10 else 1000
+            return await super().request(make)
+
+    assert (await warm_start(Recovering(100), [10] * 20 + [500] * 10)).num_left_out == 0
 
 
 async def test_a_trainer_without_room_for_most_of_them_fails() -> None:

@@ -13,7 +13,8 @@ from p2prl.operations.runs.export import describe_prompts
 from p2prl.recipe import find
 from p2prl.records import Manifest
 from p2prl.runtime.identity import friendly_name
-from p2prl.versions.chain.credit import short_peer_hash
+from p2prl.step_records import DEMONSTRATIONS
+from p2prl.versions.chain.credit import credit_of, short_peer_hash
 from tests import factories
 
 RECIPE = {
@@ -47,6 +48,15 @@ def test_versions_are_summed_up_in_a_few_rows() -> None:
     assert len(made.spans) == 15 and made.spans[0].reward is not None
     assert math.isclose(made.spans[0].reward, 2 / 45)
     assert all(one.last + 1 == other.first for one, other in zip(made.spans, made.spans[1:], strict=False))
+
+
+def test_nobody_is_credited_for_the_batch_of_a_warm_start() -> None:
+    tags = [short_peer_hash(name) for name in ("early", "late")]
+    manifests = [msgspec.structs.replace(each, workers=(tag,)) for each, tag in zip(chain(2), tags, strict=True)]
+    manifests[0] = msgspec.structs.replace(manifests[0], metrics={DEMONSTRATIONS: 8.0})
+    summary = training_summary(factories.version(2), manifests, {}, **RECIPE)
+    assert summary.makers == ((friendly_name("late"), 1),) and (summary.num_groups, summary.num_answers) == (1, 8)
+    assert [credit_of(manifests, name).groups for name in ("early", "late")] == [0, 1]
 
 
 def test_the_card_names_who_wrote_the_answers() -> None:

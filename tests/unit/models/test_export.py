@@ -147,12 +147,12 @@ def test_adapters_are_merged_or_a_peft_folder(tmp_path: Path, family: str, lora:
     merged = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     assert same(merged, module) and written.weights_hash in (tmp_path / "merged" / "README.md").read_text()
     asked = msgspec.structs.replace(asked, adapter=True, target=str(tmp_path / "adapter"))
-    assert export(asked, silent).files == (
-        "README.md",
+    files = set(export(asked, silent).files)
+    assert {
         "adapter_config.json",
         "adapter_model.safetensors",
-        "p2prl.json",
-    )
+        "tokenizer.json",
+    } <= files and "config.json" not in files
     plain = AutoModelForCausalLM.from_pretrained(base.folder, dtype=torch.float32)
     torch.testing.assert_close(logits(plain), before)
     adapted = PeftModel.from_pretrained(plain, tmp_path / "adapter")
