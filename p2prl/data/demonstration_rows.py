@@ -7,6 +7,7 @@ import itertools
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from p2prl.data.chats import THOUGHT, Turn, from_json, read_tools, role_of
@@ -37,7 +38,7 @@ class TaskColumns:
     grader: str = ""  # It is "" where reward functions score.
     has_turns: bool = False  # Later messages of the user come from an environment, and lack the template.
 
-    @property
+    @cached_property
     def reply_columns(self) -> list[str]:
         shown = Layout(self.template).shown
         return [name for name in (*REPLIES, *SOLUTIONS, self.answer, *ANSWERS) if name and folded(name) not in shown]

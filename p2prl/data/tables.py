@@ -62,7 +62,7 @@ def column_name(name: object) -> str:
 
 def folded(name: str) -> str:
     """Return what "Correct Answer", correct_answer and correctAnswer have in common."""
-    return re.sub(r"[\s_-]", "", name).casefold()
+    return "".join(name.split()).replace("_", "").replace("-", "").casefold()
 
 
 def csv_rows(path: Path, reading: Reading) -> Iterator[TableRow]:

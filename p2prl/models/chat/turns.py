@@ -156,7 +156,9 @@ class TurnEncoder:
             yield filled(whole[0]), whole[1]
         is_for_template = self._tool_format.is_native or "tool_calls" not in bare
         if is_for_template and (rendered := self._rendered(bare, tools)):
-            yield filled(reply.thought + _EMPTY_THOUGHT.sub("", rendered[0])), rendered[1]
+            written = _EMPTY_THOUGHT.sub("", rendered[0])
+            # Mistral's template begins a reply with a space, which would indent the text after a thought.
+            yield filled(reply.thought + (written.lstrip(" ") if reply.thought else written)), rendered[1]
         calls = [{"function": call["function"]} for call in bare.get("tool_calls", ())]
         yield filled(reply.thought + with_calls_as_text(bare | {"tool_calls": calls})["content"]), self._usual_end
 

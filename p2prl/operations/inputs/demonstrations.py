@@ -34,6 +34,7 @@ from p2prl.runtime.paths import Home, replace_file
 COLUMN_PREFIX = "column:"
 MAX_FROM_COLUMN = 2000
 MAX_NAMED = 50
+PROGRESS_ROWS = 5000
 FIRST_TO_SKIP_TURNS = "0.10.0"  # An earlier leader would imitate a marked reply between two others.
 TOO_MANY = "Take fewer, or train on all of them with TRL's SFTTrainer and name its result with --model"
 
@@ -61,6 +62,8 @@ def set_demonstrations(
         if number > MAX_ROWS or len(content) > MAX_BYTES:
             limit = f"{MAX_ROWS:,} rows" if number > MAX_ROWS else f"{MAX_BYTES // 2**20} MiB"
             raise ConfigError(f"{source} has more than {limit} of demonstrations. {TOO_MANY}")
+        if number % PROGRESS_ROWS == 0:
+            reporter.note(f"{number:,} demonstrations read")
         if any(UNTRAINED in turn for turn in row.completion):
             set_needs(document, FIRST_TO_SKIP_TURNS)
     if not content:

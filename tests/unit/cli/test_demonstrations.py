@@ -8,6 +8,7 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
+from p2prl.operations.former_requests import _has_same_demonstrations
 from p2prl.operations.inputs import demonstrations as inputs
 from p2prl.operations.inputs.stored_rows import held_out_tasks
 from p2prl.runtime.identity import Identity
@@ -147,6 +148,21 @@ def test_demonstrations_with_thoughts_keep_thinking_on(tmp_path):
     write("solved.jsonl", [row | {"reasoning": "Add."} for row in sums(10, 12)])
     recipe, said = new("mine", *SOLVED, "--model", f"folder:{model}", "--no-try")
     assert not recipe.model.template_options and "\u27e6<think>\n    Add." in said
+
+
+def test_a_former_run_is_known_by_its_questions_however_their_history_and_marks_were_read():
+    def recipe_with(name, row):
+        write("solved.jsonl", [row])
+        return new(name, *SOLVED, "--no-try")[0]
+
+    row = {"prompt": "10+10=", "completion": "02"}
+    earlier = recipe_with("earlier", row)
+    for name, changed, is_same in (
+        ("longer", {"history": [["1+1=", "2"]]}, True),
+        ("other", {"prompt": "11+10="}, False),
+    ):
+        draft = recipe_with(name, row | changed)
+        assert _has_same_demonstrations(Home.locate("home"), earlier, draft, is_column=False) == is_same
 
 
 def test_a_stage_whose_column_has_more_rows_does_not_repeat_it():

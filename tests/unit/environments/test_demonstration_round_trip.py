@@ -20,6 +20,7 @@ ENDS = {
     "llama3_1": "<|eot_id|>",
     "gemma3": "<end_of_turn>",
     "phi3_5": "<|end|>",
+    "smollm3": "<|im_end|>",
 }
 WORDS = (
     "fjord",

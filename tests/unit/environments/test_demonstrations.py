@@ -232,6 +232,12 @@ def test_a_template_that_trims_does_not_take_the_indentation(tmp_path):
     assert Encoding(tmp_path).trained(THOUGHT + body) == f"{THOUGHT}{body}<end>"
 
 
+def test_a_templates_space_before_a_reply_does_not_follow_its_thought(tmp_path):
+    write_tokenizer(tmp_path, CHAT.removesuffix(" "))
+    assert Encoding(tmp_path).trained("Yes.") == " Yes.<end>"
+    assert Encoding(tmp_path).trained(f"{THOUGHT}Yes.") == f"{THOUGHT}Yes.<end>"
+
+
 def test_a_reply_that_the_tokenizer_would_change_is_named(plain):
     backend = Tokenizer.from_file(str(plain / "tokenizer.json"))
     backend.normalizer = normalizers.Sequence([normalizers.NFKC(), normalizers.Replace("\t", " ")])
