@@ -138,7 +138,7 @@ def test_the_note_on_operands_advises_no_grader_beside_reward_functions(tmp_path
 def test_no_hint_puts_a_worked_solution_into_the_prompt(tmp_path, column):
     file = DataFile(tmp_path / "a.csv", "")
     file.path.write_text(
-        f"question,{column},answer\n" + "".join(f"{n}+0?,Ann has {n} and gets no more,{n}\n" for n in range(9))
+        f"question,{column},answer\n" + "".join(f"How many?,Ann has {n} and gets one more,{n + 1}\n" for n in range(9))
     )
     assert (f"{{{column}}}" in converted(file)[1]) == (column == "story")
 
