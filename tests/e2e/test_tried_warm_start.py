@@ -48,6 +48,12 @@ def test_a_run_takes_the_tried_warm_start_as_its_version_and_its_reference(tmp_p
     assert "`recipe try` has trained" in log and "the warm start begins" not in log
     assert next(row["token_kl_base"] for row in node.metrics() if row["step"] == 2) < 1e-6
 
+    command("p2prl recipe continue RECIPE --version 2 --set learner.last_version=3")
+    founder = p2prl.start(recipe, home="home", config=LOCAL | {"node.role": "rollout"}, trust_code=True)
+    with founder, p2prl.start(founder.invite(), home="friend", config=LOCAL, trust_code=True) as friend:
+        friend.wait_for_version(3, timeout_s=120)
+    assert friend.metrics()[-1]["token_kl_base"] < 0.1, "a later learner of a successor has fetched the same reference"
+
 
 @pytest.mark.parametrize(
     ("epochs", "advice"),
