@@ -13,7 +13,10 @@ BOB = b"bob"
 
 def chain(first, last, *workers):
     """Return the manifests of these steps, the newest first."""
-    return [SimpleNamespace(version=SimpleNamespace(step=step), workers=workers) for step in range(last, first - 1, -1)]
+    return [
+        SimpleNamespace(version=SimpleNamespace(step=step), metrics={}, workers=workers)
+        for step in range(last, first - 1, -1)
+    ]
 
 
 def test_each_step_counts_once_although_only_the_last_manifests_are_kept():
