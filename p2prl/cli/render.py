@@ -223,6 +223,8 @@ def learner_lines(status: Status, names: Mapping[str, str] | None = None) -> lis
 
 def presence_text(peer: PeerRow) -> str:
     """Say whether a peer is online and how it is connected, or since when it is not. `peers.js` has the same words."""
+    if peer.is_removed:
+        return "removed"
     if peer.presence == "online":
         return {"direct": "online, direct", "relay": "online, relayed"}.get(peer.path, "online")
     if not peer.was_heard:

@@ -123,6 +123,10 @@ class Members(Admission):
         met = {peer: name for peer, (name, _) in self._met.items()}
         return {peer: friendly_name(peer) for peer in self.removed} | met | self.known()
 
+    def former(self) -> dict[str, str]:
+        """Return the names, by peer id, of the members that are shut out now."""
+        return {peer: name for peer, name in self.ever_known().items() if peer != self.owner and self.shuts_out(peer)}
+
     def remember(self, names: Mapping[str, str]) -> None:
         """Note those of these peers that have proved the secret, so that the owner can confirm them while they are away."""
         met = self._met | {peer: (name, self.ticket.number) for peer, name in names.items() if peer in self.proven}

@@ -2,7 +2,8 @@
 
 import dataclasses
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -20,7 +21,8 @@ from p2prl.evaluation.paired import Difference, difference, mean_of
 from p2prl.evaluation.reward_code import assumed_absolute
 from p2prl.groups.eval_samples import Evaluated, paired_groups, read_evaluated
 from p2prl.node.storage.stored_versions import StoredVersions
-from p2prl.runtime.program import with_program_name
+from p2prl.runtime.paths import Home
+from p2prl.runtime.program import with_home, with_program_name
 from p2prl.telemetry.report import Example, Finding, LabelRow, Report, SampleCompletion, ScoreChange, WarmStartResult
 
 NUM_EXAMPLES = 3
@@ -29,6 +31,13 @@ NOTHING_EARNED = (
     "No completion has earned a reward so far, so nothing is learned. Check with `p2prl answers` that the reward would "
     f"recognise a right answer. If it would, teach the model solved examples with `{WITH_DEMONSTRATIONS}`."
 )
+_NAMING_A_RUN = {  # Each advised command, and its form for a run that need not be the home's last one.
+    "answers": "answers --recipe {}",
+    "export": "export --recipe {}",
+    "eval RECIPE": "eval {}",
+    "recipe continue": "recipe continue --from {}",
+    "report": "report {}",
+}
 _VERDICTS = {
     "improved": "The score has improved",
     "worse": "The score has become worse",
@@ -81,6 +90,22 @@ def make_report(versions: StoredVersions) -> Report:
     if report.warm_start is None:
         return report
     return replace(report, summary=f"{_warm_start_text(report.warm_start)}\n{report.summary}")
+
+
+def addressed(report: Report, home: Home) -> Report:
+    """Make the commands of a report name its home and its run, so that they act on no other."""
+    advised = re.compile(rf"({re.escape(home.command)}) ({'|'.join(_NAMING_A_RUN)})\b")
+
+    def named(text: str) -> str:
+        text = with_home(with_program_name(text), home.command)
+        return advised.sub(lambda match: f"{match[1]} {_NAMING_A_RUN[match[2]].format(report.id)}", text)
+
+    return replace(
+        report,
+        summary=named(report.summary),
+        best_warnings=tuple(map(named, report.best_warnings)),
+        findings=tuple(replace(each, fix=named(each.fix), command=named(each.command)) for each in report.findings),
+    )
 
 
 def _warm_start(run: RunFacts) -> WarmStartResult | None:
@@ -212,11 +237,21 @@ def _sample_pairs(versions: StoredVersions, run: RunFacts) -> Sequence[TrainedSa
 def examples_of(groups: Sequence[TrainedSample]) -> tuple[Example, ...]:
     """Take the prompts whose reward has changed most in either direction, from the result of `paired_groups`."""
     pairs = zip(groups[::2], groups[1::2], strict=True)
-    chosen = sorted(pairs, key=lambda pair: -abs(pair[1].reward_mean - pair[0].reward_mean))[:NUM_EXAMPLES]
-    return tuple(Example(prompt=new.shown.prompt, before=_typical(old), after=_typical(new)) for old, new in chosen)
+    ranked = sorted(pairs, key=lambda pair: -abs(pair[1].reward_mean - pair[0].reward_mean))
+    return tuple(filter(None, (_example(old, new) for old, new in ranked)))[:NUM_EXAMPLES]
 
 
-def _typical(group: TrainedSample) -> SampleCompletion:
-    completion = min(group.shown.answers, key=lambda each: abs(each.reward - group.reward_mean))
-    text = completion.readable_text or "\n".join(turn.text for turn in completion.turns)
-    return SampleCompletion(step=group.step, text=text, reward=completion.reward)
+def _example(old: TrainedSample, new: TrainedSample) -> Example | None:
+    """Compare the typical completions, or else the worst or the best ones. Equal texts would show nothing."""
+    for before, after in zip(_typical_worst_best(old), _typical_worst_best(new), strict=True):
+        if before.text != after.text:
+            return Example(prompt=new.shown.prompt, before=before, after=after)
+    return None
+
+
+def _typical_worst_best(group: TrainedSample) -> Iterator[SampleCompletion]:
+    answers = group.shown.answers
+    ranked = sorted(answers, key=lambda each: each.reward)
+    for completion in (min(answers, key=lambda each: abs(each.reward - group.reward_mean)), ranked[0], ranked[-1]):
+        text = completion.readable_text or "\n".join(turn.text for turn in completion.turns)
+        yield SampleCompletion(step=group.step, text=text, reward=completion.reward)

@@ -29,6 +29,11 @@ def with_program_name(text: str) -> str:
     return _WRITTEN.sub(lambda _: program(), text)
 
 
+def with_home(text: str, home_command: str) -> str:
+    """Make the commands in a result of `with_program_name` begin with `Home.command`, unless they name a home already."""
+    return re.sub(rf"(?<![\w./-]){re.escape(program())}(?= (?!--)(?:{COMMANDS})\b)", lambda _: home_command, text)
+
+
 def install_command(extra: str) -> str:
     """Return the command that adds an extra to this installation, be it a checkout's, pip's or uv's.
 

@@ -48,13 +48,6 @@ class EventBuffer:
         self._wake()
         return event
 
-    def recent(self, kinds: Iterable[str] = TYPES, limit: int = CAPACITY) -> list[Event]:
-        """Return the newest events of these kinds, oldest first."""
-        wanted = frozenset(kinds)
-        with self._lock:
-            matching = [event for event in self._events if event.type in wanted]
-        return matching[-limit:] if limit else []
-
     def close(self) -> None:
         """End each subscription after the last event in the ring."""
         self._closed = True

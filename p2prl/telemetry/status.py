@@ -80,6 +80,7 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
 class MembersReport(Record, frozen=True, kw_only=True):
     owner: str = ""  # peer id; empty unless the swarm admits by invite only
     members: dict[str, str] = {}  # the others' names, by peer id
+    removed: dict[str, str] = {}  # likewise, of those whom the owner has removed or not confirmed
 
 
 class HelperRow(Record, frozen=True, kw_only=True):
@@ -307,6 +308,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
     is_unneeded: bool = (
         False  # Its role is "resting" because the swarm has enough workers, and not by its owner's wish.
     )
+    is_removed: bool = False  # by the owner of a swarm among friends
 
     @property
     def is_absent(self) -> bool:

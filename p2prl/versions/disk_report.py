@@ -19,7 +19,7 @@ OLDER = "within max age"
 CHAIN = "leads to the newest"
 GARBAGE = "not needed"
 PULLED = "a peer takes it"
-RECOVERABLE = "a version to go back to"
+RECOVERABLE = "a recovery may need it"
 
 
 class ContentFile(msgspec.Struct, frozen=True):

@@ -39,6 +39,7 @@ from p2prl.telemetry.status import (
     PeerRow,
     RunRow,
     Status,
+    StepRow,
     SwarmRow,
     Usage,
     WeightsReport,
@@ -85,6 +86,7 @@ class Commands(Protocol):
     # Metrics by time, whereas `curve` has them by training step.
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]: ...
     async def curve(self) -> dict[str, list[float | None]]: ...
+    def steps(self, limit: int) -> list[StepRow]: ...  # the newest ones, oldest first
     def changes(self) -> tuple[Change, ...]: ...  # of the recipe, during the run
     async def runs(self) -> list[RunRow]: ...
     async def report(self, run: str) -> Report: ...
@@ -127,7 +129,7 @@ def make_app(
 ) -> ASGIApp:
     """Return the guarded app. `status` is called for each request and must be cheap."""
     logins = Logins(access.token)
-    api = Api(status, commands, events, metrics, access.cookie, logins, Streams(events))
+    api = Api(status, commands, metrics, access.cookie, logins, Streams(events))
     routes = [
         Route("/", page),
         Route("/login", page),
@@ -151,7 +153,7 @@ def make_app(
         Route("/api/v1/runs", reply(lambda: commands.runs())),
         Route("/api/v1/report", reply(lambda run: commands.report(run), ReportQuery)),
         Route("/api/v1/usage", reply(lambda: commands.usage())),
-        Route("/api/v1/steps", reply(api.steps, StepsQuery)),
+        Route("/api/v1/steps", reply(lambda limit: commands.steps(limit), StepsQuery)),
         Route("/api/v1/events", api.follow),
         Route("/api/v1/logs", reply(lambda **query: commands.logs(**query), LogsQuery)),
         Route("/api/v1/answers", reply(lambda **query: commands.answers(**query), SamplesQuery)),
@@ -224,7 +226,6 @@ class Api:
 
     status: Callable[[], Status]
     commands: Commands
-    events: EventBuffer
     metrics: Metrics
     cookie: str
     logins: Logins
@@ -255,10 +256,6 @@ class Api:
 
     def series(self, name: str, since_s: float, points: int) -> dict[str, list[float | None]]:
         return self.commands.series(tuple(name.split(",")), since_s, points)
-
-    def steps(self, limit: int) -> list[msgspec.Raw]:
-        """Return the newest `StepRow`s, oldest first."""
-        return [msgspec.Raw(event.data) for event in self.events.recent(("step",), limit)]
 
     async def follow(self, request: Request) -> Response:
         last_id = request.headers.get("last-event-id")

@@ -12,6 +12,7 @@ BARE_IN_COMMAND = re.compile(
     r"(?:(?:p2prl|command\}) (?:run|plan|export|(?:recipe|swarm|swarms) [a-z]+)|(?<!\w)--(?:recipe|join|from|home)) "
     r"\{([\w.\[\]]*(?:\.name|_name|path|folder|address))\}"
 )
+FOR_NEWCOMERS = {"swarm_page.py", "swarm_page.html", "invite.js"}  # These have their readers make a checkout first.
 PRINTERS = {"render.py", "options.py", "logs.py", "main.py"}
 
 
@@ -33,7 +34,7 @@ def test_the_search_finds_what_it_should() -> None:
 def test_no_message_names_the_script_of_a_checkout() -> None:
     """An installed package has no such file. `program.with_program_name` puts it in where the user typed it."""
     files = [path for path in (ROOT / "p2prl").rglob("*") if path.suffix in TEXTS and path.is_file()]
-    files = [path for path in files if path.stem != "swarm_page"]  # it has its visitors make a checkout first
+    files = [path for path in files if path.name not in FOR_NEWCOMERS]
     assert [path.name for path in files if "bin/p2prl" in path.read_text("utf-8")] == ["program.py"]
 
 

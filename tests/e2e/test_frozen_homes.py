@@ -90,8 +90,11 @@ def test_a_home_reads_as_in_its_own_release(sh, name):
         assert_kept(said["answers"]["groups"], today["answers"]["groups"])
         assert_kept(said["credit"]["ever"], today["credit"]["ever"])
     if "report" in said:
-        facts = ("id", "step", "verdict", "changes", "best_step", "best_score", "examples")
+        facts = ("id", "step", "verdict", "changes", "best_step", "best_score")
         assert_kept({key: said["report"][key] for key in facts}, today["report"])
+        differing = [each for each in said["report"]["examples"] if each["before"]["text"] != each["after"]["text"]]
+        assert_kept(differing, today["report"]["examples"][: len(differing)])
+        assert all(each["before"]["text"] != each["after"]["text"] for each in today["report"]["examples"])
     sh("export export")
     assert hash_weights(Path("export")) == said["weights"]
 

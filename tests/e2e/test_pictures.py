@@ -60,6 +60,7 @@ def test_the_page_of_a_real_swarm_on_three_screens(make_node, tmp_path: Path) ->
             expect(page.locator(".plot canvas")).to_have_count(4, timeout=SLOW_MS)
             expect(page.locator("#example pre").first).to_be_visible(timeout=SLOW_MS)
             expect(page.locator("#usage")).to_contain_text("B of", use_inner_text=True, timeout=SLOW_MS)
+            expect(page.locator("#loading")).to_be_hidden(timeout=SLOW_MS)
             expect(page.locator("body")).to_have_css("background-color", background)
             page.screenshot(path=folder / name)
             size = struct.unpack(">II", (folder / name).read_bytes()[16:24])
@@ -73,5 +74,14 @@ def test_the_page_of_a_real_swarm_on_three_screens(make_node, tmp_path: Path) ->
         assert second.process.wait(60) == 0
         expect(peer).to_contain_text(re.compile(r"left \d+ s ago.* [1-9][\d,]* groups", re.DOTALL), timeout=SLOW_MS)
         assert first.status()["swarm"]["num_nodes"] == 1
+        page.get_by_role("button", name="Remove members").click()
+        page.locator("#members input").uncheck()
+        page.get_by_role("button", name="Replace the invite", exact=True).click()
+        expect(peer).to_contain_text("removed", timeout=SLOW_MS)
+        expect(page.locator("#removed")).to_contain_text(peer.locator("button").inner_text())
+        first.process.send_signal(signal.SIGSTOP)  # as Ctrl-Z does
+        expect(page.locator("#banner")).to_contain_text("does not answer", timeout=SLOW_MS)
+        first.process.send_signal(signal.SIGCONT)
+        expect(page.locator("#banner")).to_have_text("", timeout=SLOW_MS)
         browser.close()
     assert all((DOCS / name).is_file() for name in LOOKS)

@@ -1,5 +1,6 @@
 """`p2prl swarm card` and `swarm page`: advertise a public swarm, by a signed listing (its card) or by a web page."""
 
+import contextlib
 import os
 import re
 import shlex
@@ -19,7 +20,8 @@ from p2prl.cli.swarm.founder import DAY_S, days_option, find_public_recipe, key_
 from p2prl.cli.swarm.ipfs import TO_BE_FOUND, offer_ipfs
 from p2prl.errors import ConfigError, NoDaemon, PeerError
 from p2prl.network.addresses import check, is_public, needs_ip6
-from p2prl.node.public.public_page import WRITE_S, Nodes, Site, nodes_of, site_file, write_page
+from p2prl.node.contributors import read_contributors
+from p2prl.node.public.public_page import WRITE_S, Nodes, Site, nodes_of, remembered_nodes, site_file, write_page
 from p2prl.operations.members.signing import founder_key
 from p2prl.peers.cards import MAX_ADDRESSES, Card, Cards, read_card, swarm_card
 from p2prl.peers.meeting import consent, why_never
@@ -195,10 +197,16 @@ def _origin() -> str:
 
 
 def _nodes(home: Home, recipe: Recipe) -> Nodes:
-    """Return this node and its peers, or none if no node of this swarm runs here."""
-    try:
+    """Return this node and its peers; if no node of this swarm runs here, the contributors that it knew last."""
+    from p2prl.node.node import open_identity
+
+    with contextlib.suppress(NoDaemon):
         node = attach(home)
         status = node.status()
-        return nodes_of(status, node.peers()) if status.swarm.id == recipe.swarm_id.hex() else Nodes()
-    except NoDaemon:
+        if status.swarm.id == recipe.swarm_id.hex():
+            return nodes_of(status, node.peers())
+    if not read_contributors(home, recipe.root_id).tally.total():
         return Nodes()
+    identity, _ = open_identity(home, recipe)
+    settings, _ = configs.load(home.config_file, os.environ)
+    return remembered_nodes(home, recipe, identity.peer_id, settings.node.name or identity.name)

@@ -19,6 +19,7 @@ from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, HubUnreachable, P2prlError, StoreError
 from p2prl.evaluation.curves.curves import recipe_changes
 from p2prl.models.shape import find_shape
+from p2prl.node.contributors import read_contributors
 from p2prl.node.curve import MAX_POINTS
 from p2prl.node.storage.stored_versions import versions_of
 from p2prl.peers.cards import Cards
@@ -30,6 +31,7 @@ from p2prl.runtime.identity import unique_name
 from p2prl.runtime.paths import Home
 from p2prl.runtime.waiting import wait_for
 from p2prl.telemetry.status import PeerRow, Status, role_name
+from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.chain.credit import RECENT_VERSIONS
 from p2prl.versions.chain.tree import first_last_rewards
 from p2prl.web.swarm_chart import Chart
@@ -72,6 +74,20 @@ def nodes_of(status: Status, peers: Sequence[PeerRow]) -> Nodes:
         run_share=status.given.run_groups / max(1, status.training.counted_groups),
     )
     return Nodes([own, *(peer for peer in peers if peer.name and not peer.quarantined)], status.swarm.num_nodes)
+
+
+def remembered_nodes(home: Home, recipe: Recipe, own_id: str, own_name: str) -> Nodes:
+    """Return the contributors that this home's node knew when it stopped."""
+    saved = read_contributors(home, recipe.root_id)
+    counts = saved.tally.counts()
+    names = {peer: each.name for peer, each in saved.peers.items() if each.name} | {own_id: own_name}
+    return Nodes(
+        [
+            PeerRow(name=name, presence="unknown", run_groups=num_groups, run_share=num_groups / saved.tally.total())
+            for peer, name in names.items()
+            if (num_groups := counts[short_peer_hash(peer)])
+        ]
+    )
 
 
 def write_page(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
@@ -155,7 +171,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
 
 def _member(node: PeerRow) -> tuple[str, str, str]:
     role = "offline" if node.is_absent else role_name(node.role, node.leader, node.is_unneeded)
-    return node.name, role, f"{node.run_groups:,} ({node.run_share or 0.0:.1%})"
+    return node.name, role or "-", f"{node.run_groups:,} ({node.run_share or 0.0:.1%})"
 
 
 def _costs(home: Home, recipe: Recipe, pace: Pace | None) -> dict[str, str]:

@@ -4,6 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
 
 import msgspec
 
@@ -14,7 +15,7 @@ from p2prl.groups.eval_samples import MAX_PROMPTS
 from p2prl.node.achievement import most_improved
 from p2prl.node.curve import plotted
 from p2prl.node.loops import Loops
-from p2prl.node.report import examples_of, make_report
+from p2prl.node.report import addressed, examples_of, make_report
 from p2prl.node.run_rows import run_rows
 from p2prl.node.status import status as snapshot
 from p2prl.node.status.credit import Credits
@@ -27,7 +28,7 @@ from p2prl.peers.cards import swarm_card
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.logs import LogLine, Logs
 from p2prl.telemetry.report import Report
-from p2prl.versions.chain.credit import Credit
+from p2prl.versions.chain.credit import Credit, step_row
 
 LEAVE_S = 10.0  # to finish running work
 MAX_HEADS = 1024
@@ -94,6 +95,9 @@ class Control:
         evaluation = self._stores.evaluation
         return await asyncio.to_thread(plotted, evaluation.curves(), evaluation.results.base)
 
+    def steps(self, limit: int) -> list[status.StepRow]:
+        return [step_row(manifest) for _, manifest in islice(self._stores.versions.history(), limit)][::-1]
+
     def changes(self) -> tuple[status.Change, ...]:
         return recipe_changes(self._context.lineage)
 
@@ -103,6 +107,7 @@ class Control:
     async def report(self, run: str) -> Report:
         """Report on a run of this home, by default this one, for whose completions the leader may be asked."""
         report = await asyncio.to_thread(lambda: make_report(read_versions(self._context.home, run)))
+        report = addressed(report, self._context.home)
         samples = self._loops.samples
         if report.examples or samples is None or not self._context.recipe.root_id.hex().startswith(report.id):
             return report
@@ -122,7 +127,9 @@ class Control:
 
     def members(self) -> status.MembersReport:
         members = self._context.members
-        return status.MembersReport(owner=members.owner, members=members.known()) if members else status.MembersReport()
+        if members is None:
+            return status.MembersReport()
+        return status.MembersReport(owner=members.owner, members=members.known(), removed=members.former())
 
     def revoke(self, keep: tuple[str, ...], remove: tuple[str, ...]) -> None:
         """Replace the invite, and give the new secret to `keep` alone."""

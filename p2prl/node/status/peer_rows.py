@@ -25,10 +25,15 @@ def peer_rows(stores: Stores, heads: Heads = ()) -> Iterator[PeerRow]:
     shares = Shares(manifest for _, manifest in stores.versions.history())
     team = Teamwork(manifest for _, manifest in stores.versions.history())
     live = stores.peers.live()
+    removed = stores.context.members.former() if stores.context.members else {}
     for peer, member in members.items():
         row = _row(stores, member, live, shares, team, heads)
         if peer in remembered and not row.was_heard:
             row = _as_remembered(row, remembered[peer], stores.context.unix())
+        if peer in removed:  # Its connection may outlast the removal by some seconds.
+            row = msgspec.structs.replace(
+                row, is_removed=True, presence="left", path="none", rtt_s=None, tokens_per_s=None, work="", behind=None
+            )
         yield row
 
 

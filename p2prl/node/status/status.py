@@ -16,6 +16,7 @@ from p2prl import __version__
 from p2prl.allocation import bottleneck
 from p2prl.core.pause import WHY
 from p2prl.core.supervisor import Supervisor
+from p2prl.errors import NotMember
 from p2prl.evaluation.best import Best, find_best
 from p2prl.evaluation.ranking import best_trained, score_name
 from p2prl.evaluation.results import scores_by_step
@@ -32,7 +33,7 @@ from p2prl.peers.reach import where_invite_works
 from p2prl.planning.footprint import measured_pace
 from p2prl.records import Version
 from p2prl.runtime.accelerator import accelerator_bytes
-from p2prl.runtime.program import with_program_name
+from p2prl.runtime.program import with_home, with_program_name
 from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.status import finite, rfc3339
@@ -81,6 +82,8 @@ def why_no_leader(stores: Stores) -> str:
     leadership = stores.leadership
     if leadership.is_leader_online or stores.versions.is_finished:
         return ""
+    if NotMember.code in stores.context.log.notices:
+        return "the swarm refuses this node, so it hears of no leader"
     last = leadership.last_leader
     has_candidates = any(peer != last for peer in leadership.candidates())
     if not last:
@@ -222,7 +225,7 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
         share_steps=shares.num_steps,
         screened_out=stores.groups.outbox.outcomes.num_screened_out,
         carried_over=stores.groups.outbox.counts.carried_over,
-        use=_rollout_use(stores),
+        use=_rollout_use(stores, shares),
         run_groups=stores.contributors.groups_of(stores.context.me),
         achievement=stores.achievement.text(),
         checked=probation_of(stores, stores.context.me) if stores.context.generates else None,
@@ -233,18 +236,19 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
     )
 
 
-def _rollout_use(stores: Stores) -> str:
+def _rollout_use(stores: Stores, shares: Shares) -> str:
     """Return whether the swarm trains on this node's work: "used", "unused", "pending", or "" if it generates none."""
     context = stores.context
     if not context.generates or context.pause.reason:
         return ""
-    # Any notice that our groups are lost or delayed, or that the swarm has no learner.
-    if {*contribution.CODES, NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys():
+    # Any notice that our groups are lost or delayed, or that the swarm has no learner or refuses us.
+    if {*contribution.CODES, NO_LEARNER, NONE_IS_ABLE, NotMember.code} & context.log.notices.keys():
         return "unused"
     outcomes = stores.groups.outbox.outcomes
     if stores.groups.outbox.is_on_duty is False and not stores.groups.outbox.num_waiting():
         return "used" if "gradients" in _teamwork(stores).work_of(context.me) else ""
-    return "used" if outcomes.num_trained or outcomes.num_screened_out else "pending"
+    # The outcomes begin anew at each start, whereas the last versions still name their workers.
+    return "used" if outcomes.num_trained or outcomes.num_screened_out or shares.of(context.me) else "pending"
 
 
 def _training(stores: Stores, metrics: dict[str, float], pending_step: int | None) -> status.TrainingStatus:
@@ -344,6 +348,11 @@ def find_problems(stores: Stores, supervisor: Supervisor) -> tuple[status.Health
         )
         for name, health in supervisor.health.items()
         if not health.ok
+    ]
+    command = stores.context.home.command
+    items = [
+        msgspec.structs.replace(item, message=with_home(item.message, command), fix=with_home(item.fix, command))
+        for item in items
     ]
     return tuple(sorted(items, key=lambda item: (item.code, item.message)))
 

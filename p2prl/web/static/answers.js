@@ -6,19 +6,30 @@ import { picture } from './picture.js';
 const ORDERS = ['newest', 'best', 'worst'];
 const MORE = 8;
 const MAX_GROUPS = 64;
+const MAX_VERSION = 999999999;
+const MAX_CHARACTERS = 128;
 
 export const question = ({ limit = MORE, ...asked }) => `answers?${new URLSearchParams({ ...asked, limit })}`;
 
-export function answers({ reading, asked, status, recipe }, { ask }) {
+/** More answers go below those that are being read, even if they are newer. */
+export function withMore(reading, { reading: before, asked: { limit = MORE } }) {
+  const idOf = ({ version, name, shown }) => JSON.stringify([version, name, shown]);
+  const known = new Set(before?.groups.map(idOf));
+  const added = reading.groups.filter((each) => !known.has(idOf(each)));
+  const hasMore = reading.groups.length >= limit && limit < MAX_GROUPS;
+  return { ...reading, groups: [...(before?.groups ?? []), ...added], hasMore };
+}
+
+export function answers({ reading, asked, status, recipe }, { reload }) {
   const field = (name, label, type) => html`
     <label>
       ${label}
-      <input name=${name} type=${type} min="0" .value=${asked[name]} />
+      <input name=${name} type=${type} min="0" max=${MAX_VERSION} maxlength=${MAX_CHARACTERS} .value=${asked[name]} />
     </label>
   `;
   const submit = (event) => {
     event.preventDefault();
-    ask(Object.fromEntries(new FormData(event.target)));
+    reload({ asked: Object.fromEntries(new FormData(event.target)), reading: null }, 'reading');
   };
   const { limit = MORE } = asked;
   const groups = reading?.groups.map((each) => group(each, status.swarm.recipe, recipe?.title));
@@ -46,12 +57,17 @@ export function answers({ reading, asked, status, recipe }, { ask }) {
             ${asked.beside ? html`<div class="cards pairs">${groups}</div>` : groups}
             ${reading.groups.length || reading.note ? nothing : html`<p>No such answers yet.</p>`}
             ${
-              asked.beside || reading.groups.length < limit || limit >= MAX_GROUPS
+              asked.beside || !reading.hasMore
                 ? nothing
-                : html`<button id="more" @click=${() => ask({ ...asked, limit: limit + MORE })}>More</button>`
+                : html`<button
+                    id="more"
+                    @click=${() => reload({ asked: { ...asked, limit: Math.min(MAX_GROUPS, limit + MORE) } })}
+                  >
+                    More
+                  </button>`
             }
           `
-        : html`<p>Asking the node.</p>`
+        : nothing
     }
   `;
 }

@@ -1,36 +1,42 @@
-// The page: one EventSource, one state object, one render. Text of peers goes through lit-html's text bindings only.
+// The page: one state object and one render. Text of peers goes through lit-html's text bindings only.
 import { html, nothing, render } from './vendor/lit-html.js';
-import { answers, question } from './answers.js';
+import { answers } from './answers.js';
+import { Refusal, request, watch } from './connection.js';
+import { ignoreRepeats } from './controls.js';
 import { logs } from './logs.js';
 import { overview, stateWord } from './overview.js';
 import { peers } from './peers.js';
-import { figuresOf } from './plots.js';
+import { MAX_LOGS, MAX_STEPS, Reader } from './reads.js';
 import { report } from './report.js';
 import { runs } from './runs.js';
 import { training } from './training.js';
 import { weights } from './weights.js';
+import { refusal, sentence, time } from './words.js';
 
-// `reads` are the routes that an open view polls. Each reply goes into the state under the route's name.
+// An open view polls its `reads`, and is marked as loading until it has them. It does not wait for its `extras`.
 const PAGES = {
-  overview: { title: 'Node', view: overview, reads: ['peers', 'credit', 'limits', 'swarms', 'usage'] },
-  training: { title: 'Training', view: training, reads: [] },
-  report: { title: 'Report', view: report, reads: [] },
-  runs: { title: 'Runs', view: runs, reads: [] },
+  overview: {
+    title: 'Node',
+    view: overview,
+    reads: ['peers', 'credit', 'limits', 'curve', 'series'],
+    extras: ['usage', 'swarms', 'example', 'improvement', 'invite'],
+  },
+  training: { title: 'Training', view: training, reads: ['curve', 'steps'] },
+  report: { title: 'Report', view: report, reads: ['report'], extras: ['runs'] },
+  runs: { title: 'Runs', view: runs, reads: ['runs', 'curve'] },
   peers: { title: 'Peers', view: peers, reads: ['peers', 'members', 'helpers'] },
-  answers: { title: 'Answers', view: answers, reads: [] },
-  weights: { title: 'Model', view: weights, reads: ['weights'] },
-  logs: { title: 'Logs', view: logs, reads: [] },
+  answers: { title: 'Answers', view: answers, reads: ['reading'] },
+  weights: { title: 'Model', view: weights, reads: ['weights', 'series'] },
+  logs: { title: 'Logs', view: logs, reads: ['logs'] },
 };
-const MAX_LOGS = 500;
-const MAX_STEPS = 50;
-const RETRY_MS = 3000;
+const SHARED_READS = ['figures', 'recipe', 'changes'];
+const CHANGED_BY = { limits: 'limits', revoke: 'members', helpers: 'helpers' }; // the read that a command's reply replaces
+const VERDICTS = { report: null, weights: null, reading: null }; // These would mislead if they were old, even for a moment.
 const REFRESH_MS = 5000;
-const READ_MS = 20000;
-const LOGIN = 'You are not logged in: ';
-const GONE = 'This node does not answer. It may have stopped: what you see below is old. Trying again.';
+const UNCONFIRMED = 'The node has not confirmed this. Try again when it answers.';
 const LEFT = {
-  stop: 'This node has left the swarm. To take part again, type: p2prl run',
-  join: 'The node is looking for the other swarm. If it finds none, it comes back to this one.',
+  stop: (command) => `This node has left the swarm. To take part again, type: ${command} run`,
+  join: () => 'The node is looking for the other swarm. If it finds none, it comes back to this one.',
 };
 
 const state = {
@@ -40,32 +46,32 @@ const state = {
   peers: [],
   members: null,
   helpers: null,
-  inviteText: '',
+  invite: '',
   steps: [],
   logs: [],
   recipe: null,
-  weights: null,
   series: { t: [] },
   curve: { t: [] },
   changes: [],
   runs: [],
-  report: null,
   credit: null,
   limits: null,
   usage: null,
   swarms: [],
-  found: null, // the swarms of the last search, or 'searching'
+  found: null, // the swarms of the last search
   example: null,
   improvement: null,
-  reading: null,
-  problem: '',
-  mistake: {},
+  ...VERDICTS,
+  // About the connection.
+  problem: '', // why nothing on the page is current
+  leftBy: '', // the command of LEFT that the node has taken
+  failures: {}, // why the node has refused a read, by its name
+  commands: {}, // `isPending` or the `mistake` of the last command, by its control
   // From the user.
   page: 'overview',
-  invite: '',
+  isInviting: false,
+  copied: '',
   reported: '',
-  draggedPower: null,
-  typedLimit: '',
   window: 900,
   axis: 'step',
   smoothing: 0.6,
@@ -78,180 +84,74 @@ const state = {
   asked: { order: 'newest', step: '', beside: '', peer: '', task: '' },
   level: 'info',
   text: '',
-  follow: true,
+  heldLogs: null, // the lines that stay in place while the reader has scrolled back
 };
-const actions = {
-  show,
-  get: (path) => get(path).catch(lost),
-  send: (path, body) => send(path, body).catch(lost),
-  search: () => search().catch(lost),
-  ask: (asked) => ask(asked).catch(lost),
-  reload(change) {
-    show(change);
-    refresh().catch(lost);
-  },
-};
-let curveOf = '';
-let runsOf = '';
-let reportOf = '';
-let improvementOf = '';
-let source = null;
-let gone = GONE;
-let retry = 0;
+const reader = new Reader(state, show);
+const actions = { show, send, reload, note };
 let frame = 0;
-let readAt = 0;
 
 // Talking to the node.
-async function get(path) {
-  const reply = await fetch(`/api/v1/${path}`, { headers: { Accept: 'application/json' } });
-  if (reply.status === 401) throw new Error(LOGIN + (await reply.json()).error.hint);
-  if (!reply.ok) throw new Error(`HTTP ${reply.status}`);
-  return reply.json();
-}
-
-/** Post a command, and return whether the node took it. A refusal is shown beside the controls. */
-async function send(path, body = {}) {
-  const reply = await fetch(`/api/v1/${path}`, { method: 'POST', body: JSON.stringify(body) });
-  const answer = await reply.json();
-  show(reply.ok ? { mistake: {} } : { mistake: { [path]: answer.error.message } });
-  if (reply.ok && path in LEFT) gone = LEFT[path].replace('p2prl', () => state.status.node.command);
-  if (reply.ok) show({ status: await get('status'), limits: await get('limits') });
-  return reply.ok;
-}
-
-async function search() {
-  show({ found: 'searching', mistake: {} });
-  try {
-    const reply = await fetch('/api/v1/search', { method: 'POST', body: '{}' });
-    const answer = await reply.json();
-    show(reply.ok ? { found: answer } : { mistake: { search: answer.error.message } });
-  } finally {
-    if (state.found === 'searching') show({ found: null });
-  }
-}
-
-async function login() {
-  const code = location.hash.slice(1);
-  history.replaceState(null, '', '/#overview');
-  const reply = await fetch('/login', { method: 'POST', body: JSON.stringify({ code }) });
-  if (reply.ok) return;
-  const { error } = await reply.json();
-  throw new Error(`${error.message}. ${error.hint}`);
-}
-
-async function refetch() {
-  const [status, figures, peers, steps, logs, recipe, changes] = await Promise.all(
-    ['status', 'figures', 'peers', `steps?limit=${MAX_STEPS}`, `logs?limit=${MAX_LOGS}`, 'recipe', 'changes'].map(get),
-  );
-  gone = GONE;
-  show({ status, figures, peers, steps, logs, recipe, changes, example: null, problem: '' });
-  await refresh();
-}
+const readsOf = (page) => [...SHARED_READS, ...PAGES[page].reads, ...(PAGES[page].extras ?? [])];
 
 async function refresh() {
   if (document.hidden || state.problem || !state.status) return;
-  const load = async (name) => show({ [name]: await get(name) });
-  await Promise.all([refreshCurve(), refreshImprovement(), refreshSeries(), ...PAGES[state.page].reads.map(load)]);
-  if (state.page === 'overview' && !state.example) {
-    const groups = (await get('answers?limit=8')).groups.filter((group) => group.shown.answers.length);
-    show({
-      example: groups.find(({ shown }) => new Set(shown.answers.map((answer) => answer.reward)).size > 1) ?? groups[0],
-    });
+  const hadFigures = state.figures.length > 0;
+  await Promise.all(
+    readsOf(state.page).map(async (name) => {
+      await reader.read(name);
+      if (name === 'figures' && !hadFigures && readsOf(state.page).includes('series')) await reader.read('series');
+    }),
+  );
+}
+
+/** Change the state, and read what that calls for. The reads `names` are repeated in any case. */
+function reload(change, ...names) {
+  reader.forget(names);
+  show(change);
+  return refresh();
+}
+
+/** Set what is shown beside a control. */
+function note(control, outcome = {}) {
+  show({ commands: { ...state.commands, [control]: outcome } });
+}
+
+/** Post a command, and return the node's reply, or null if it has not taken it. */
+async function send(path, body = {}, control = path) {
+  if (state.commands[control]?.isPending) return null;
+  note(control, { isPending: true });
+  try {
+    const reply = await request(path, body);
+    if (path in LEFT) show({ leftBy: path });
+    else show({ status: await request('status').catch(() => state.status) });
+    if (path in CHANGED_BY) reader.replace(CHANGED_BY[path], reply);
+    note(control);
+    return reply;
+  } catch (error) {
+    note(control, { mistake: error instanceof Refusal ? error.message : UNCONFIRMED });
+    return null;
   }
-  if (state.page === 'runs') await refreshRuns();
-  if (state.page === 'report') await Promise.all([refreshRuns(), refreshReport()]);
-  if (state.page === 'answers') {
-    if (state.reading === null) await ask(state.asked);
-    else if (!state.asked.limit && scrollY < 300 && Date.now() > readAt + READ_MS) await read(state.asked); // nothing moves while somebody reads on
-  }
 }
 
-/** The curves are large, so they are fetched only after a new version or evaluation. */
-async function refreshCurve() {
-  const { swarm, training: run } = state.status;
-  const key = [swarm.id, swarm.policy_version, run.step, run.eval_version, run.eval_reward, run.eval_base].join();
-  if (key === curveOf || !['overview', 'training', 'runs'].includes(state.page)) return;
-  show({ curve: await get('curve') });
-  curveOf = key;
+function hear(status) {
+  const isBack = !state.status || state.problem;
+  if (status.node.boot_id !== state.status?.node.boot_id) show({ leftBy: '' });
+  show({ status, problem: '' });
+  if (isBack) reset();
 }
 
-/** The node may have to ask the leader, so this too is fetched only after a new evaluation. */
-async function refreshImprovement() {
-  const { swarm, given, training: run } = state.status;
-  const key = [swarm.id, run.eval_version].join();
-  if (state.page !== 'overview' || !given.achievement || key === improvementOf) return;
-  show({ improvement: await get('improvement') });
-  improvementOf = key;
+function reset() {
+  reader.forgetAllBut(state.reading?.groups.length ? 'reading' : '', 'example'); // These would move under the reader's eyes.
+  reload({});
 }
 
-/** The node reads all runs from its disk, so they too are fetched only after a new evaluation. */
-async function refreshRuns() {
-  const { swarm, training: run } = state.status;
-  const key = [swarm.id, run.eval_version, run.eval_reward].join();
-  if (key === runsOf) return;
-  show({ runs: await get('runs') });
-  runsOf = key;
-}
-
-async function refreshReport() {
-  const { reported } = state;
-  const { swarm, health, training: run } = state.status;
-  const key = [reported, swarm.id, run.step, run.eval_version, run.eval_reward, health.length].join();
-  if (key === reportOf) return;
-  const found = await get(`report?run=${reported}`);
-  if (state.reported !== reported) return;
-  show({ report: found });
-  reportOf = key;
-}
-
-async function refreshSeries() {
-  const names = figuresOf(state.figures, state.page).map((figure) => figure.name);
-  if (!names.length || state.page === 'training') return;
-  show({ series: await get(`series?name=${names}&since_s=${state.window}&points=600`) });
-}
-
-async function ask(asked) {
-  show({ asked, reading: undefined });
-  await read(asked).catch((error) => {
-    show({ reading: null });
-    throw error;
-  });
-}
-
-async function read(asked) {
-  readAt = Date.now();
-  const reading = await get(question(asked));
-  if (state.asked === asked) show({ reading });
-}
-
-function follow() {
-  if (source || document.hidden) return;
-  source = new EventSource('/api/v1/events');
-  const on = (type, act) => source.addEventListener(type, (event) => act(event.data && JSON.parse(event.data)));
-  on('open', () => refetch().catch(lost));
-  on('error', () => lost(new Error(GONE)));
-  on('reset', () => refetch().catch(lost));
-  on('status', (status) => show({ status, problem: '' }));
-  on('step', (step) => show({ steps: [...state.steps, step].slice(-MAX_STEPS) }));
-  on('log', (line) => show({ logs: [...state.logs, line].slice(-MAX_LOGS) }));
-  on('peer', () => get('peers').then((peers) => show({ peers }), lost));
-}
-
-function leave() {
-  source?.close();
-  source = null;
-  clearTimeout(retry);
-}
-
-async function lost(error) {
-  leave();
-  const found = await get('status').then(
-    () => error,
-    (other) => other,
-  ); // an EventSource doesn't say why it ended
-  show({ problem: found.message?.startsWith(LOGIN) ? found.message : gone });
-  clearTimeout(retry);
-  retry = setTimeout(follow, RETRY_MS);
+function lose(heardAt, refused) {
+  let problem = 'This node does not answer. It may be stopped or suspended.';
+  if (heardAt) problem += ` What you see is from ${time(heardAt)}.`;
+  if (state.leftBy) problem = LEFT[state.leftBy](state.status.node.command);
+  if (refused?.code === 'not_logged_in') problem = `You are not logged in. ${sentence(loginFailure || refused.hint)}`;
+  else if (refused) problem = `The node refuses this page, since ${refused.message}`;
+  show({ problem });
 }
 
 // Drawing.
@@ -262,19 +162,22 @@ function show(change) {
 
 function paint() {
   frame = 0;
+  const { view, reads } = PAGES[state.page];
+  const main = document.getElementById('main');
+  const isLoading = !state.status || reads.some((name) => reader.isLoading(name));
   render(head(), document.getElementById('head'));
   render(state.problem || nothing, document.getElementById('banner'));
-  const main = document.getElementById('main');
-  if (!state.status) {
-    if (state.problem) main.textContent = '';
-    return;
-  }
-  if (!main.dataset.page) main.textContent = '';
+  document.getElementById('loading').hidden = !isLoading || Boolean(state.problem);
+  if (!state.status) return;
   main.dataset.page = state.page;
+  main.ariaBusy = isLoading;
   main.classList.toggle('stale', Boolean(state.problem));
-  render(PAGES[state.page].view(state, actions), main);
-  document.title = `${state.problem ? 'no answer' : stateWord(state.status)} - p2prl ${state.status.node.name}`;
-  if (state.page === 'logs' && state.follow) document.querySelector('.log').scrollTop = 1e9;
+  const failures = readsOf(state.page)
+    .filter((name) => state.failures[name])
+    .map((name) => refusal(`A part of this view is missing or old, since ${state.failures[name]}`));
+  render(html`${failures}${view(state, actions)}`, main);
+  document.title = `${stateWord(state)} - p2prl ${state.status.node.name}`;
+  if (state.page === 'logs' && !state.heldLogs) document.querySelector('.log').scrollTop = 1e9;
 }
 
 function head() {
@@ -292,22 +195,39 @@ function head() {
 
 // Start.
 function turn() {
-  const page = location.hash.slice(1);
-  show({ page: Object.hasOwn(PAGES, page) ? page : 'overview', reading: null });
-  refresh().catch(lost);
+  const name = location.hash.slice(1);
+  const page = Object.hasOwn(PAGES, name) ? name : 'overview';
+  if (state.status) reader.forgetOld(PAGES[page].reads);
+  reload({ page, isInviting: false, heldLogs: null, ...VERDICTS }, ...Object.keys(VERDICTS));
 }
 
-async function start() {
-  if (location.pathname === '/login' && location.hash.length > 1) await login();
-  addEventListener('hashchange', turn);
-  document.querySelector('.skip').onclick = (event) => {
-    event.preventDefault();
-    document.getElementById('main').focus();
-  };
-  document.addEventListener('visibilitychange', () => (document.hidden ? leave() : follow()));
-  setInterval(() => refresh().catch(lost), REFRESH_MS);
-  turn();
-  follow();
+/** Return why the code in the address was refused, or "". A browser that has a session does not need it. */
+async function login() {
+  const code = location.hash.slice(1);
+  if (location.pathname !== '/login' || !code) return '';
+  history.replaceState(null, '', '/#overview');
+  return request('/login', { code }).then(
+    () => '',
+    (error) => (error instanceof Refusal ? error.message : ''),
+  );
 }
 
-start().catch((error) => show({ problem: error.message }));
+const loginFailure = await login();
+addEventListener('hashchange', turn);
+document.querySelector('.skip').onclick = (event) => {
+  event.preventDefault();
+  document.getElementById('main').focus();
+};
+ignoreRepeats();
+turn();
+setInterval(refresh, REFRESH_MS);
+watch(
+  {
+    status: hear,
+    reset,
+    step: (step) => show({ steps: [...state.steps.filter((each) => each.step < step.step), step].slice(-MAX_STEPS) }),
+    log: (line) => show({ logs: [...state.logs, line].slice(-MAX_LOGS) }),
+    peer: () => state.status && reader.read('peers'),
+  },
+  lose,
+);

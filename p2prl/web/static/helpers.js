@@ -1,29 +1,31 @@
 // The part of the peers view in which the founder of a public swarm accepts and revokes helpers.
 import { html, nothing } from './vendor/lit-html.js';
-import { count, refusal } from './words.js';
+import { outcome } from './controls.js';
+import { count } from './words.js';
 
-const isListed = ({ state }) => ['accepted', 'barred'].includes(state);
+const isListed = (row) => ['accepted', 'barred'].includes(row.state);
 
-export function helpers({ helpers: report, choosing, mistake, status }, actions) {
+export function helpers(state, actions) {
+  const { helpers: report, choosing, status } = state;
   const rows = report?.helpers ?? [];
   if (!rows.length) return nothing;
   const numOffers = rows.filter((row) => row.state === 'offered').length;
   // The form keeps this list, so that nobody who offers while it is open is accepted unseen.
   const button = report.has_key
     ? html`<button @click=${() => actions.show({ choosing: rows })}>Accept or revoke helpers</button>`
-    : html`<p class="dim">That needs the founder's key. See: ${status.node.command} swarm helpers</p>`;
+    : html`<p class="dim">That needs the founder's key. See: <code>${status.node.command} swarm helpers</code></p>`;
   return html`
     <section id="helpers">
       <h2>Helpers</h2>
       <p>
         Helpers do a part of the training. Accepted: ${rows.filter(isListed).length}. Offers that wait: ${numOffers}.
       </p>
-      ${choosing ? form(choosing, mistake, actions) : button}
+      ${choosing ? form(choosing, state, actions) : button}
     </section>
   `;
 }
 
-function form(rows, mistake, { send, show, reload }) {
+function form(rows, state, { send, show }) {
   const submit = async (event) => {
     event.preventDefault();
     const ticked = new FormData(event.target).getAll('helper');
@@ -31,7 +33,7 @@ function form(rows, mistake, { send, show, reload }) {
       rows
         .filter((row) => ticked.includes(row.peer_id) === isTicked && isListed(row) !== isTicked)
         .map((row) => row.peer_id);
-    if (await send('helpers', { accept: changed(true), revoke: changed(false) })) reload({ choosing: null });
+    if (await send('helpers', { accept: changed(true), revoke: changed(false) })) show({ choosing: null });
   };
   const tickOffers = ({ target }) => {
     for (const [place, box] of [...target.form.querySelectorAll('input')].entries()) {
@@ -61,6 +63,6 @@ function form(rows, mistake, { send, show, reload }) {
         <button type="button" @click=${() => show({ choosing: null })}>Cancel</button>
       </div>
     </form>
-    ${refusal(mistake.helpers)}
+    ${outcome(state, 'helpers')}
   `;
 }

@@ -1,10 +1,10 @@
-// The controls for the owner's limits. Each change counts at once.
+// The owner's limits, each with the value that the node has confirmed.
 import { html, nothing } from './vendor/lit-html.js';
-import { options, refusal } from './words.js';
+import { chooser, openChooser, toggle } from './controls.js';
 
-const OTHER = 'other';
 const gigabytes = (...sizes) => sizes.map((size) => [`${size}GB`, `${size} GB`]);
 const MENUS = {
+  share: ['Share of the time to work', [25, 50, 75].map((share) => [`${share}%`, `${share}%`])],
   hours: [
     'Working hours',
     [
@@ -19,74 +19,72 @@ const MENUS = {
   monthly_traffic: ['Traffic a month', gigabytes(20, 50, 200, 500)],
   free_disk: ['Keep free on disk', gigabytes(5, 20, 100)],
 };
+// The limits that can cause each of the node's reasons to pause.
+const CAUSES = {
+  hours: ['hours'],
+  on_battery: ['battery'],
+  in_use: ['idle'],
+  hot: ['temperature'],
+  traffic: ['daily_traffic', 'monthly_traffic'],
+  disk: ['free_disk'],
+};
+
+const rowsOf = (state) => Object.fromEntries(state.limits.limits.map((limit) => [limit.name, limit]));
 
 export function limits(state, actions) {
   if (!state.limits) return nothing;
-  const rows = Object.fromEntries(state.limits.limits.map((limit) => [limit.name, limit]));
-  const set = (name, value) => actions.send('limits', { [name]: value || 'off' });
-  const power = state.draggedPower ?? parseInt(rows.share.value || '100', 10);
-  const dragPower = (event) => actions.show({ draggedPower: event.target.value });
-  const setPower = async ({ target: { value } }) => {
-    await set('share', value < 100 ? `${value}%` : '');
-    if (state.draggedPower === value) actions.show({ draggedPower: null });
-  };
-  const setBattery = (event) => set('battery', event.target.checked ? 'rest' : 'work');
-  const setHelper = (event) => set('helper', event.target.checked && 'yes');
-  const offer = html`
-    <label>
-      Offer to help with the training
-      <input type="checkbox" name="helper" .checked=${Boolean(rows.helper.value)} @change=${setHelper} />
-    </label>
-    <p class="dim">${rows.helper.note}</p>
-  `;
+  const rows = rowsOf(state);
+  const set = (name, value) => actions.send('limits', { [name]: value || 'off' }, name);
+  const battery = toggle(state, {
+    control: 'battery',
+    title: 'Pause on battery',
+    isOn: rows.battery.value !== 'work',
+    save: (isOn) => set('battery', isOn ? 'rest' : 'work'),
+  });
+  const helper = toggle(state, {
+    control: 'helper',
+    title: 'Offer to help with the training',
+    isOn: Boolean(rows.helper.value),
+    save: (isOn) => set('helper', isOn && 'yes'),
+  });
+  const takesHelpers = state.recipe?.learner.founder && state.recipe.learner.committee > 1;
   return html`
     <section id="limits">
       <h2>Limits</h2>
-      <label title=${rows.share.text}>
-        <span>
-          Share of the time to work
-          <b>${power}%</b>
-        </span>
-        <input type="range" min="10" max="100" step="5" .value=${power} @input=${dragPower} @change=${setPower} />
-      </label>
-      ${Object.keys(MENUS).map((name) => menu(rows[name], state.typedLimit === name, set, actions.show))}
-      <label>
-        Pause on battery
-        <input type="checkbox" .checked=${rows.battery.value !== 'work'} @change=${setBattery} />
-      </label>
-      ${state.recipe?.learner.founder && state.recipe.learner.committee > 1 ? offer : nothing}
-      ${refusal(state.mistake.limits)}
+      ${Object.keys(MENUS).map((name) => menu(state, actions, rows[name], set))}
+      <div id="battery">${battery}</div>
+      ${takesHelpers ? [helper, html`<p class="dim">${rows.helper.note}</p>`] : nothing}
     </section>
   `;
 }
 
-/** The usual values of a limit, and a field for any other. */
-function menu({ name, value, text, example, note }, isTyped, set, show) {
-  const [label, presets] = MENUS[name];
-  const choices = new Map([['', 'No limit'], ...presets, [OTHER, 'Other…']]);
-  const chosen = isTyped || !choices.has(value) ? OTHER : value;
-  const choose = async ({ target }) => {
-    if (target.value === OTHER) show({ typedLimit: name });
-    else if (await set(name, target.value)) show({ typedLimit: '' });
-    else target.value = chosen;
-  };
-  const submit = (event) => {
-    event.preventDefault();
-    set(name, event.target.elements.typed.value);
-  };
-  const field = html`
-    <form @submit=${submit}>
-      <input name="typed" aria-label=${text} placeholder=${example} .value=${value} />
-      <button>Set</button>
-    </form>
-  `;
+function menu(state, actions, { name, value, text, example, note }, set) {
+  const [title, usual] = MENUS[name];
+  const presets = [['', 'No limit'], ...usual];
+  const save = (chosen) => set(name, chosen);
   return html`
-    <label title=${text}>
-      ${label}
-      <select name=${name} @change=${choose}>
-        ${options([...choices], chosen)}
-      </select>
-    </label>
-    ${chosen === OTHER ? field : nothing}${note && value ? html`<p class="dim">${note}</p>` : nothing}
+    <button class="setting" aria-haspopup="dialog" @click=${() => openChooser(name, actions)}>
+      ${title}
+      <b>${new Map(presets).get(value) ?? value}</b>
+    </button>
+    ${note && value ? html`<p class="dim">${note}</p>` : nothing}
+    ${chooser(state, { control: name, title, text, presets, value, example, verb: 'Set', save })}
   `;
+}
+
+/** Buttons that lead to the limits which pause the node. */
+export function pausingLimits(state, actions) {
+  if (!state.limits) return nothing;
+  const rows = rowsOf(state);
+  const open = (name) =>
+    name in MENUS ? openChooser(name, actions) : document.querySelector('#battery input').focus();
+  return state.status.state.reasons
+    .flatMap((reason) => CAUSES[reason] ?? [])
+    .filter((name) => rows[name].value)
+    .map(
+      (name) =>
+        html`<button class="cause" @click=${() => open(name)}>
+          Change: ${MENUS[name]?.[0] ?? 'Pause on battery'}
+        </button>`,
+    );
 }

@@ -1,13 +1,18 @@
 // The log view.
-import { html } from './vendor/lit-html.js';
+import { html, nothing } from './vendor/lit-html.js';
 import { number, options, time } from './words.js';
 
 const LEVELS = ['debug', 'info', 'warning', 'error', 'critical'];
+const END_PX = 8;
 const COLOURS = { warning: 'warn', error: 'bad', critical: 'bad', debug: 'dim' };
 
 export function logs(state, { show }) {
   const choices = LEVELS.map((level) => [level, level]);
-  const lines = state.logs
+  const hold = ({ target: { scrollHeight, scrollTop, clientHeight } }) => {
+    const isAtEnd = scrollHeight - scrollTop - clientHeight < END_PX;
+    show({ heldLogs: isAtEnd ? null : (state.heldLogs ?? state.logs) });
+  };
+  const lines = (state.heldLogs ?? state.logs)
     .filter((line) => LEVELS.indexOf(line.level) >= LEVELS.indexOf(state.level))
     .map((line) => [COLOURS[line.level] ?? '', words(line)])
     .filter(([, text]) => text.toLowerCase().includes(state.text.toLowerCase()))
@@ -17,23 +22,26 @@ export function logs(state, { show }) {
       <h1>Logs</h1>
       <label>
         Level
-        <select id="level" @change=${(event) => show({ level: event.target.value })}>
+        <select id="level" @change=${(event) => show({ level: event.target.value, heldLogs: null })}>
           ${options(choices, state.level)}
         </select>
       </label>
       <label>
         Filter
-        <input id="filter" type="search" .value=${state.text} @input=${(event) => show({ text: event.target.value })} />
+        <input
+          id="filter"
+          type="search"
+          .value=${state.text}
+          @input=${(event) => show({ text: event.target.value, heldLogs: null })}
+        />
       </label>
-      <label>
-        <input type="checkbox" .checked=${state.follow} @change=${(event) => show({ follow: event.target.checked })} />
-        scroll to the newest
-      </label>
+      <button ?disabled=${!state.heldLogs} @click=${() => show({ heldLogs: null })}>To the newest</button>
     </div>
     <section>
-      <ul class="log" tabindex="0" aria-label="Log lines">
+      <ul class="log" tabindex="0" aria-label="Log lines" @scroll=${hold}>
         ${lines}
       </ul>
+      ${lines.length ? nothing : html`<p>None of the last lines matches.</p>`}
     </section>
   `;
 }

@@ -1,26 +1,35 @@
 // The part of the peers view in which the owner of a swarm among friends removes members and replaces the invite.
 import { html, nothing } from './vendor/lit-html.js';
-import { refusal } from './words.js';
+import { outcome } from './controls.js';
 
 export function members(state, actions) {
   if (!state.members || !state.recipe || state.recipe.learner.founder) return nothing;
+  const removed = Object.values(state.members.removed);
   return html`
     <section id="members">
       <h2>Members</h2>
-      ${content(state, actions)}
+      ${removed.length ? html`<p id="removed">Removed: ${removed.join(', ')}.</p>` : nothing} ${content(state, actions)}
     </section>
   `;
 }
 
-function content({ members: { owner, members: known }, status: { node }, peers, revoking, mistake }, actions) {
+function content(state, actions) {
+  const {
+    members: { owner, members: known },
+    status: { node },
+    peers,
+    revoking,
+  } = state;
   if (!owner) {
-    return html`<p>This swarm has no owner. To become it and remove a member: ${node.command} swarm revoke NAME</p>`;
+    return html`<p>
+      This swarm has no owner. To become it and remove a member: <code>${node.command} swarm revoke NAME</code>
+    </p>`;
   }
   if (owner !== node.peer_id) {
     const name = peers.find((peer) => peer.peer_id === owner)?.name || owner;
     return html`<p>Only the owner, ${name}, can remove members.</p>`;
   }
-  if (Array.isArray(revoking)) return form(revoking, mistake, actions);
+  if (Array.isArray(revoking)) return form(revoking, state, actions);
   // The form keeps this list, so that nobody who joins while it is open is confirmed unseen.
   const open = () => actions.show({ revoking: Object.entries(known) });
   return html`
@@ -29,12 +38,12 @@ function content({ members: { owner, members: known }, status: { node }, peers, 
   `;
 }
 
-function form(listed, mistake, { send, show, reload }) {
+function form(listed, state, { send, show, reload }) {
   const submit = async (event) => {
     event.preventDefault();
     const keep = new FormData(event.target).getAll('keep');
     const remove = listed.map(([id]) => id).filter((id) => !keep.includes(id));
-    if (await send('revoke', { keep, remove })) reload({ revoking: 'done', invite: '' });
+    if (await send('revoke', { keep, remove })) reload({ revoking: 'done', invite: '' }, 'peers');
   };
   const choice = ([id, name]) => html`
     <p>
@@ -54,6 +63,6 @@ function form(listed, mistake, { send, show, reload }) {
         <button type="button" @click=${() => show({ revoking: null })}>Cancel</button>
       </div>
     </form>
-    ${refusal(mistake.revoke)}
+    ${outcome(state, 'revoke')}
   `;
 }

@@ -1,7 +1,9 @@
 // The node view: its state and controls first, then what it gives and takes, and its swarm.
 import { html, nothing } from './vendor/lit-html.js';
 import { detailOf, textOf } from './answers.js';
-import { limits } from './limits.js';
+import { chooser, openChooser, outcome } from './controls.js';
+import { invitation, inviteButton } from './invite.js';
+import { limits, pausingLimits } from './limits.js';
 import { nodesOf } from './peers.js';
 import { poster } from './picture.js';
 import { activity, chart } from './plots.js';
@@ -16,14 +18,21 @@ import {
   options,
   percent,
   plain,
-  refusal,
   reward,
   row,
   seconds,
   sentence,
+  withCommands,
 } from './words.js';
 
-const COLOURS = { working: 'ok', waiting: 'ok', resting: 'ok', degraded: 'bad' };
+const COLOURS = {
+  working: 'ok',
+  waiting: 'ok',
+  resting: 'ok',
+  degraded: 'bad',
+  'no answer': 'bad',
+  'not a member': 'bad',
+};
 const ROLES = { learner: 'Ready to train the model.', relay: 'Connecting other nodes.' };
 const STATES = {
   starting: 'Loading the model.',
@@ -35,7 +44,7 @@ const STATES = {
 const USES = {
   used: ['ok', 'Your work is used.'],
   unused: ['bad', 'Your work is not being used.'],
-  pending: ['dim', 'Your first results are on their way.'],
+  pending: ['dim', 'Your results are on their way.'],
 };
 const HELPER = {
   offered: 'You offer to do a part of the training. The founder has not accepted that yet.',
@@ -43,14 +52,14 @@ const HELPER = {
   barred: 'Your part of the training failed its checks, so your computer only generates.',
   revoked: 'The founder no longer accepts your help with the training.',
 };
-const IPFS_QUESTION =
+const ipfsQuestion = ({ command }) =>
   "Search the public IPFS network? Computers of strangers there then see this machine's IP address. Your node goes on " +
-  'using that network to meet members, until you run `invite --no-ipfs`.';
+  `using that network to meet members, until you run: ${command} invite --no-ipfs`;
 const PAUSES = [
-  ['1h', 'for an hour'],
-  ['8h', 'for 8 hours'],
-  ['until 8:00', 'until 8:00'],
-  ['', 'until I resume'],
+  ['1h', 'For an hour'],
+  ['2h', 'For 2 hours'],
+  ['until 8:00', 'Until 8:00'],
+  ['', 'Until I resume'],
 ];
 const SCREENING = 'Some are spares, which take the place of groups that teach the model nothing.';
 const leaving = ({ command }) =>
@@ -79,66 +88,59 @@ function doing({ node, swarm, state }) {
   );
 }
 
-export function stateWord(status) {
+export function stateWord({ status, problem: silence }) {
+  if (silence) return 'no answer';
+  if (status.state.reasons.includes('not_member')) return 'not a member';
   if (lacksLeader(status)) return 'no leader';
   if (rests(status.state)) return 'resting';
   return status.state.is_idle ? 'waiting' : status.state.now;
 }
 
-function header({ status, recipe, mistake, invite, inviteText }, { get, send, show }) {
-  const word = stateWord(status);
-  const [useColour, useText] = (!lacksLeader(status) && USES[status.given.use]) || [];
-  const pause = (event) => {
-    event.preventDefault();
-    send('pause', { time: event.target.elements.time.value });
-  };
-  const toggleInvite = async () => {
-    const text = invite ? '' : await get('invite');
-    const command = `p2prl run '${text}'`;
-    show({ invite: text ? 'shown' : '', inviteText: command });
-    if (!text) return;
-    await navigator.clipboard?.writeText(command).then(
-      () => show({ invite: 'copied' }),
-      () => {},
-    );
-  };
-  const resumeButton = html`<button id="resume" class="primary" @click=${() => send('resume')}>Resume</button>`;
-  const pauseForm = html`
-    <form id="pause" @submit=${pause}>
-      <button class="primary">Pause</button>
-      <select name="time" aria-label="How long">
-        ${options(PAUSES, '1h')}
-      </select>
-    </form>
+/** The node's own words give the end of the owner's pause and of the working hours. */
+function resumption({ reasons, until }) {
+  if (!until || !reasons.includes('traffic')) return '';
+  const format = { weekday: 'long', day: 'numeric', month: 'long', hour: '2-digit', minute: '2-digit' };
+  return `It resumes on ${new Date(until).toLocaleString('en-GB', format)}.`;
+}
+
+function pauseButton(state, actions) {
+  const isPaused = state.status.state.reasons.includes('user');
+  const click = () => (isPaused ? actions.send('resume') : openChooser('pause', actions));
+  return html`
+    <button id="pause" class="primary" @click=${click}>${isPaused ? 'Resume' : 'Pause'}</button>
+    ${chooser(state, {
+      control: 'pause',
+      title: 'Pause',
+      text: 'The node frees its memory, and resumes by itself at the end.',
+      presets: PAUSES,
+      example: '45m, 3d or until 22:00',
+      verb: 'Pause',
+      save: (time) => actions.send('pause', { time }),
+    })}
   `;
-  const invitation = html`
-    <div id="invite">
-      <pre class="command">${inviteText}</pre>
-      <p class="dim">
-        ${invite === 'copied' ? 'Copied.' : ''} A friend gets p2prl as you did, and runs this.
-        ${status.swarm.invite_scope}
-      </p>
-    </div>
-  `;
+}
+
+function header(state, actions) {
+  const { status, recipe, problem: silence } = state;
+  const word = stateWord(state);
+  const [useColour, useText] = (!silence && !lacksLeader(status) && USES[status.given.use]) || [];
   return html`
     <section>
       <div class="toolbar">
         <h1 id="state" aria-live="polite" class=${COLOURS[word] ?? 'warn'}><span>${word}</span></h1>
-        <div class="buttons">
-          ${status.state.reasons.includes('user') ? resumeButton : pauseForm}
-          <button ?disabled=${!status.swarm.invite} aria-expanded=${Boolean(invite)} @click=${toggleInvite}>
-            Invite
-          </button>
-        </div>
+        <div class="buttons">${pauseButton(state, actions)}${inviteButton(state, actions)}</div>
       </div>
       <p class="doing">
         <strong id="use" class=${useColour ?? nothing}>${useText}</strong>
-        <span id="why">${doing(status)}</span>
+        <span id="why"
+          >${silence ? 'What the node does now is not known.' : `${doing(status)} ${resumption(status.state)}`}</span
+        >
       </p>
+      ${outcome(state, 'resume')}${pausingLimits(state, actions)}
       ${recipe?.title ? html`<p id="task" class="dim">The swarm's task: ${recipe.title}</p>` : nothing}
       ${status.given.checked ? probation(...status.given.checked) : nothing}
       ${status.given.helper ? html`<p id="helper" class="dim">${HELPER[status.given.helper]}</p>` : nothing}
-      ${refusal(mistake.pause ?? mistake.resume)}${status.health.map(problem)}${invite ? invitation : nothing}
+      ${status.health.map(problem)}${invitation(state, actions)}
     </section>
   `;
 }
@@ -153,7 +155,7 @@ const probation = (checked, needed) => html`
 const problem = ({ level, message, fix }) => html`
   <div class="problem">
     <strong class=${level === 'error' ? 'bad' : 'warn'}>${level}:</strong>
-    ${message} ${fix ? html`<div class="dim">What to do: ${fix}</div>` : nothing}
+    ${message} ${fix ? html`<div class="dim">What to do: ${withCommands(fix)}</div>` : nothing}
   </div>
 `;
 
@@ -185,7 +187,7 @@ function usage({ usage: used, status: { given, rates } }) {
     fact(
       card.name,
       percent(card.busy_share),
-      `${bytes(card.memory_bytes)} of ${bytes(card.total_memory_bytes)}`,
+      card.total_memory_bytes ? `${bytes(card.memory_bytes)} of ${bytes(card.total_memory_bytes)}` : '',
       card.busy_share,
     ),
     card.watts === null ? nothing : fact('Its power', `${Math.round(card.watts)} W`, 'for all programs'),
@@ -196,8 +198,8 @@ function usage({ usage: used, status: { given, rates } }) {
       <h2>What does it cost?</h2>
       <div class="facts">
         ${used?.gpus.map(gpu)}
-        ${fact('Processor', percent(used?.cpu_share), `of ${count(used?.num_cpus, 'thread')}`, used?.cpu_share ?? 0)}
-        ${fact('Memory', bytes(used?.memory_bytes), `of ${bytes(used?.total_memory_bytes)}`, memoryShare)}
+        ${fact('Processor', percent(used?.cpu_share), used ? `of ${count(used.num_cpus, 'thread')}` : 'measuring', used?.cpu_share ?? 0)}
+        ${fact('Memory', bytes(used?.memory_bytes), used ? `of ${bytes(used.total_memory_bytes)}` : 'measuring', memoryShare)}
         ${fact('Traffic today', bytes(given.today_bytes), `now ${amount(rates.down_bytes_per_s + rates.up_bytes_per_s, 'bytes/s')}`)}
         ${fact('Time online', `${(given.active_s / 3600).toFixed(1)} h`, 'in this run')}
       </div>
@@ -370,7 +372,10 @@ function contribution({ status: { node, given, swarm, training }, credit, recipe
   `;
 }
 
-function otherSwarm({ swarms, found, mistake, status }, { send, search }) {
+function otherSwarm(state, { send, show }) {
+  const { swarms, found, commands, status } = state;
+  const isSearching = Boolean(commands.search?.isPending);
+  const search = async () => show({ found: await send('search') });
   const hasAgreed = !['off', 'undecided'].includes(status.swarm.ipfs);
   const join = (event) => {
     event.preventDefault();
@@ -387,24 +392,23 @@ function otherSwarm({ swarms, found, mistake, status }, { send, search }) {
           Leave this swarm
         </button>
       </form>
-      ${refusal(mistake.join ?? mistake.stop)}
+      ${outcome(state, 'join')}${outcome(state, 'stop')}
       <p>
         <button
           id="search"
-          ?disabled=${found === 'searching'}
-          @click=${() => (hasAgreed || confirm(IPFS_QUESTION)) && search()}
+          ?disabled=${isSearching}
+          @click=${() => (hasAgreed || confirm(ipfsQuestion(status.node))) && search()}
         >
           Search for public swarms
         </button>
       </p>
-      ${refusal(mistake.search)} ${foundSwarms(found, send)}
+      ${isSearching ? html`<p class="dim">Searching the IPFS network, for at most a minute.</p>` : [outcome(state, 'search'), foundSwarms(found, send)]}
     </section>
   `;
 }
 
 function foundSwarms(found, send) {
   if (!found) return nothing;
-  if (found === 'searching') return html`<p class="dim">Searching the IPFS network, for at most a minute.</p>`;
   if (!found.length) return html`<p class="dim">No public swarm is online.</p>`;
   return found.map(
     ({ name, task, state }) => html`

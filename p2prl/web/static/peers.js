@@ -7,6 +7,7 @@ import { bytes, count, number, options, percent, row, seconds, short, table } fr
 
 const MAX_ROWS = 200;
 const MIN_CROWD = 6; // With fewer nodes, the table shows all at a glance.
+const MIN_SPEED_UP = 1.1; // A smaller estimate is no gain to speak of.
 const MOST_COUNTED = 0.9; // of the run's groups; below that, the table says what it covers
 const RANKS = { online: 0, unknown: 1, silent: 2, left: 2 };
 const COLOURS = { online: 'ok', silent: 'warn' };
@@ -20,15 +21,17 @@ const ORDERS = {
   name: (one, two) => one.name.localeCompare(two.name),
 };
 
-/** As `role_name` in telemetry/status.py. */
-function roleOf({ role, leader, is_unneeded: isUnneeded }) {
+/** As `role_name` in telemetry/status.py, which does not know the helpers. */
+function roleOf({ role, leader, is_unneeded: isUnneeded, isHelper }) {
   if (role === 'resting') return isUnneeded ? 'resting' : 'paused';
   if (leader) return 'leader';
+  if (isHelper) return 'helper';
   return ['full', 'rollout'].includes(role) ? 'worker' : role;
 }
 
 /** As `presence_text` in cli/render.py. */
-function presenceOf({ presence, path, was_heard: wasHeard, seen_s: seenS, isOwn }) {
+function presenceOf({ presence, path, was_heard: wasHeard, seen_s: seenS, is_removed: isRemoved, isOwn }) {
+  if (isRemoved) return 'removed';
   if (isOwn) return 'this node';
   if (presence === 'online') return { direct: 'online, direct', relay: 'online, relayed' }[path] ?? 'online';
   if (!wasHeard) return presence === 'silent' ? 'no answer' : 'not heard yet';
@@ -43,7 +46,7 @@ function deviceOf({ accelerator_bytes: memory }) {
 }
 
 /** This node and its peers. */
-export function nodesOf({ status: { node, swarm, policy, given, state, rates, training }, peers }) {
+export function nodesOf({ status: { node, swarm, policy, given, state, rates, training }, peers, helpers: report }) {
   const own = {
     ...node,
     isOwn: true,
@@ -61,7 +64,8 @@ export function nodesOf({ status: { node, swarm, policy, given, state, rates, tr
     run_groups: given.run_groups,
     run_share: peers[0]?.our_run_share ?? given.run_groups / training.counted_groups,
   };
-  return [own, ...peers];
+  const accepted = new Set(report?.helpers.filter((each) => each.state === 'accepted').map((each) => each.peer_id));
+  return [own, ...peers].map((each) => ({ ...each, isHelper: accepted.has(each.peer_id) }));
 }
 
 export function peers(state, actions) {
@@ -109,7 +113,7 @@ export function peers(state, actions) {
       ${tile('Leader', swarm.no_leader ? html`<span class="warn">none online</span>` : leader)}
       ${tile('Nodes online', number(swarm.num_nodes))} ${tile('Step', number(training.step))}
       ${tile('Median latency', seconds(medianLatency(state.peers)))}
-      ${training.speed_up ? tile('Against the leader alone', `up to ${training.speed_up.toFixed(1)} times as fast`) : nothing}
+      ${training.speed_up >= MIN_SPEED_UP ? tile('Against the leader alone', `up to ${training.speed_up.toFixed(1)} times as fast`) : nothing}
     </div>
     ${helpers(state, actions)}
     <section>
@@ -127,6 +131,7 @@ export function peers(state, actions) {
           ${rows}
         </tbody>
       </table>
+      ${found.length ? nothing : html`<p>No node has that name or id.</p>`}
       ${found.length > MAX_ROWS ? html`<p>And ${number(found.length - MAX_ROWS)} more.</p>` : nothing}
       ${
         state.peers.length

@@ -8,9 +8,9 @@ const NUM_COLOURS = 8;
 const MAX_DOTS = 40;
 const FONT = '11px system-ui, sans-serif';
 const WINDOWS = [
-  [900, '15 minutes'],
-  [21600, '6 hours'],
-  [604800, '7 days'],
+  [900, 'the last 15 minutes'],
+  [21600, 'the last 6 hours'],
+  [31536000, 'all'],
 ];
 const WHOLE = [1, 10, 100, 1e3, 1e4, 1e5, 1e6, 1e7].flatMap((power) => [power, 2 * power, 5 * power]);
 const dark = matchMedia('(prefers-color-scheme: dark)');
@@ -47,9 +47,9 @@ export function cards(figures, view) {
 /** This node's own figures on the current page, by the clock. */
 export const activity = (state, actions) => html`
   <div class="toolbar">
-    <h2>Activity</h2>
+    <h2>Activity <span class="dim">since the node's start</span></h2>
     <label>
-      Last
+      Show
       <select id="window" @change=${(event) => actions.reload({ window: Number(event.target.value) })}>
         ${options(WINDOWS, state.window)}
       </select>
@@ -225,17 +225,19 @@ class LineChart extends HTMLElement {
     plot.over.append(...marks.map(mark));
   }
 
-  /** The unsmoothed values at the cursor, or the newest ones. Evaluations are sparse, so the last one before counts. */
+  /** The unsmoothed values at the cursor, or the newest ones. Evaluations are sparse, so the last one before counts, and says its step. */
   #showLegend() {
     const { lines, columns, x, isTime, hasHeadline } = this.#spec;
     const isQuiet = hasHeadline && (this.#plot?.cursor.idx ?? null) === null;
     const cursor = Math.min(this.#plot?.cursor.idx ?? Infinity, x.length - 1);
+    const placeOf = (index) => (isTime ? clock(x[index]) : `step ${number(x[index])}`);
     const key = (figure, place) => {
       const values = columns[figure.name];
       const isSparse = figure.isSparse || figure.line === 'points';
       const at = isSparse ? values.findLastIndex((value, index) => index <= cursor && value !== null) : cursor;
       const error = columns[figure.error]?.[at];
       const text = amount(values[at], figure.unit) + (error ? ` ± ${error.toPrecision(2)}` : '');
+      const from = at < 0 || at === cursor ? '' : `at ${placeOf(at)}`;
       const swatch = figure.line === 'reference' ? 'dashed' : `colour${(figure.colour ?? place) % NUM_COLOURS}`;
       return html`
         <button
@@ -246,12 +248,13 @@ class LineChart extends HTMLElement {
           <i class=${swatch}></i>
           ${figure.label}
           <b>${isQuiet ? '' : text}</b>
+          <span class="dim">${isQuiet ? '' : from}</span>
         </button>
       `;
     };
     render(
       html`
-        <span class="at">${isTime ? clock(x[cursor]) : `step ${number(x[cursor])}`}</span>
+        <span class="at">${placeOf(cursor)}</span>
         ${lines.map(key)}
       `,
       this.#legend,

@@ -1,6 +1,6 @@
 // How a run of this home has gone. The texts of models and peers go through text bindings only.
 import { html, nothing } from './vendor/lit-html.js';
-import { number, percent, reward, sentence, table } from './words.js';
+import { number, options, percent, reward, sentence, table, withCommands } from './words.js';
 
 const CHANGES = [
   ['Measure', (change) => change.measure, 'text'],
@@ -16,37 +16,40 @@ const LABELS = [
   ['Given', (row) => percent(row.given)],
 ];
 
-export function report({ report: run, runs }, { reload }) {
-  if (!run) return html`<p>Asking the node.</p>`;
-  const option = ({ id, name }) => html`<option value=${id} ?selected=${id === run.id}>${name} (${id})</option>`;
+export function report({ report: run, runs, reported }, { reload }) {
+  const choices = runs.filter((each) => !each.problem).map(({ id, name }) => [id, `${name} (${id})`]);
   return html`
-    <h1>Report</h1>
-    <section id="verdict">
+    <div class="toolbar">
+      <h1>Report</h1>
       <label>
         Run
-        <select @change=${(event) => reload({ reported: event.target.value })}>
-          ${runs.filter((each) => !each.problem).map(option)}
+        <select id="reported" @change=${(event) => reload({ reported: event.target.value, report: null }, 'report')}>
+          ${options(choices, reported || run?.id)}
         </select>
       </label>
-      <p>It ${run.is_finished ? 'has finished' : 'is'} at version ${number(run.step)}. ${run.summary}</p>
-      ${run.changes.length ? table('changes', CHANGES, run.changes) : nothing}
-      ${run.best_step === null ? nothing : best(run)}
-    </section>
-    <section id="findings">
-      <h2>Findings</h2>
-      ${run.findings.length ? run.findings.map(finding) : html`<p>No problem was found.</p>`}
-    </section>
-    ${run.labels.length ? html`<section>${table('labels', LABELS, run.labels)}</section>` : nothing}
-    ${run.examples.map(example)}
+    </div>
+    ${run ? sections(run) : nothing}
   `;
 }
 
-const best = (run) => html`
-  <p>The best version here is ${number(run.best_step)}, with a ${run.measure} of ${reward(run.best_score)}.</p>
-  ${run.best_warnings.map((text) => html`<p class="warn">${sentence(text)}</p>`)}
+const sections = (run) => html`
+  <section id="verdict">
+    <p>It ${run.is_finished ? 'has finished' : 'is'} at version ${number(run.step)}. ${withCommands(run.summary)}</p>
+    ${run.changes.length ? table('changes', CHANGES, run.changes) : nothing}
+    ${run.best_step === null ? nothing : best(run)}
+  </section>
+  <section id="findings">
+    <h2>Findings</h2>
+    ${run.findings.length ? run.findings.map(finding) : html`<p>No problem was found.</p>`}
+  </section>
+  ${run.labels.length ? html`<section>${table('labels', LABELS, run.labels)}</section>` : nothing}
+  ${run.examples.map(example)}
 `;
 
-const withCommands = (text) => text.split('`').map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
+const best = (run) => html`
+  <p>The best version here is ${number(run.best_step)}, with a ${run.measure} of ${reward(run.best_score)}.</p>
+  ${run.best_warnings.map((text) => html`<p class="warn">${withCommands(sentence(text))}</p>`)}
+`;
 
 const finding = (each) => html`
   <p class="warn">From step ${number(each.first_step)}: ${each.message}.</p>

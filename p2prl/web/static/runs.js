@@ -4,6 +4,7 @@ import { cards } from './plots.js';
 import { number, reward, table } from './words.js';
 
 const COMPARED = ['eval_reward', 'reward'];
+const MEASURING = /^(environment\.(name|params)|reward\.|tools\.|eval\.prompts)/; // settings that change what a score means
 
 export function runs(state) {
   if (!state.runs.length) return nothing;
@@ -22,10 +23,26 @@ export function runs(state) {
       isSparse: true,
     })),
   );
+  const settings = Object.keys(running.settings);
+  const measuring = settings.filter((key) => MEASURING.test(key));
+  const valuesOf = (run) => [html`${run.name} <code>${run.id}</code>`, (key) => run.settings[key], 'text'];
+  const incomparable = html`
+    <p id="incomparable" class="warn">
+      These runs differ in their tasks or rewards (${measuring.join(', ')}), so a higher curve need not be a better
+      model.
+    </p>
+  `;
+  const differences = html`
+    <section>
+      <h2>Settings that differ</h2>
+      ${table('settings', [['Setting', (key) => key], ...rows.map(valuesOf)], settings)}
+    </section>
+  `;
   return html`
     <h1>Runs</h1>
-    ${cards(lines, { columns, x: columns.t, smoothing: state.smoothing })}
+    ${measuring.length ? incomparable : nothing} ${cards(lines, { columns, x: columns.t, smoothing: state.smoothing })}
     <section>${table('runs', COLUMNS, rows)}</section>
+    ${settings.length ? differences : nothing}
   `;
 }
 
@@ -50,9 +67,4 @@ const COLUMNS = [
   ['Version', (run) => run.problem || number(run.step), 'wide'],
   ['Best score', (run) => score(run, run.best_score, run.best_step), 'text'],
   ['Last score', (run) => score(run, run.last_score, run.last_step), 'wide'],
-  [
-    'Differs in',
-    (run) => Object.entries(run.settings).map(([key, value]) => html`<div>${key} = ${value}</div>`),
-    'text',
-  ],
 ];

@@ -7,12 +7,7 @@ const share = (part, whole) => (whole ? `${Number(((100 * part) / whole).toPreci
 
 export function weights(state, actions) {
   const { weights: report, status } = state;
-  if (!report) {
-    return html`
-      <h1>Model</h1>
-      <p>Asking the node.</p>
-    `;
-  }
+  if (!report) return html`<h1>Model</h1>`;
   return html`
     <h1>Model</h1>
     <p class="dim">
@@ -27,7 +22,8 @@ export function weights(state, actions) {
 function disk(report, command) {
   const next = report.awaited;
   const best = ([version, value]) =>
-    `${version}, with a held-out score of ${reward(value)}. To save it: ${command} export DIR --best`;
+    html`${version}, with a held-out score of ${reward(value)}. To save it:
+      <code>${command} export best-model --best</code>`;
   const awaited = () => [
     `${next.version}: ${next.whole_files} of ${count(next.num_files, 'file')}, ${bytes(next.here_bytes)} of ${bytes(
       next.num_bytes,
@@ -93,19 +89,24 @@ const way = (each, full) => html`
 `;
 
 function versions(report) {
-  if (!report.versions.length) return html`<p>This recipe has made no version yet.</p>`;
+  const [best, bestReward] = report.best ?? [];
+  const isInherited = best && !report.versions.some((each) => each.version === best);
+  const rows = [...report.versions, ...(isInherited ? [{ version: best, reward: bestReward, ways: [] }] : [])];
+  const reason = (each) =>
+    each.version === best ? 'the best version' : each.kept === 'anchor' ? 'others build on it' : each.kept || '-';
+  if (!rows.length) return html`<p>This recipe has made no version yet.</p>`;
   const columns = [
     ['Version', (each) => html`<code>${each.version}</code>`],
-    ['Published', (each) => time(each.published_at * 1000), 'wide'],
+    ['Published', (each) => (each.published_at ? time(each.published_at * 1000) : 'under an earlier recipe'), 'wide'],
     ['Files, in percent of the model', (each) => each.ways.map((one) => way(one, report.full_bytes)), 'wide'],
     ['Held-out', (each) => reward(each.reward), 'num'],
     ['Kept here', (each) => (each.held_bytes ? bytes(each.held_bytes) : '-'), 'num'],
-    ['Because', (each) => (each.kept === 'anchor' ? 'others build on it' : each.kept || '-'), 'wide'],
+    ['Because', reason, 'wide'],
   ];
   return html`
     <section>
       <h2>Versions</h2>
-      ${table('versions', columns, report.versions)}
+      ${table('versions', columns, rows)}
     </section>
   `;
 }

@@ -91,4 +91,8 @@ export const bar = (part, whole, label) =>
 export const options = (choices, chosen) =>
   choices.map(([value, label]) => html`<option value=${value} .selected=${value === chosen}>${label}</option>`);
 
+/** Set the commands of a text, which stand between backticks, as code. */
+export const withCommands = (text) =>
+  text.split('`').map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
+
 export const refusal = (text) => (text ? html`<p class="bad" role="alert">${text}</p>` : nothing);

@@ -2,17 +2,23 @@
 
 import json
 import re
+import shlex
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
 
 import p2prl as api
+from p2prl.cli.main import group
 from p2prl.cli.swarm.join import set_up
 from p2prl.core.runs import find_run
 from p2prl.evaluation.best import keep_if_best
+from p2prl.evaluation.diagnosis.advice import finding
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.node.node import take_lock
+from p2prl.node.report import addressed, make_report
 from p2prl.node.storage.leftovers import of_other_recipes
 from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
@@ -75,6 +81,22 @@ def test_a_file_continues_its_own_run(home, rate):
     parent = find_run(home, "calm").id
     made = json.loads(p2prl(home, "recipe", "continue", write("calm", rate), *LONGER, "--json").stdout)
     assert (made["parent"][:8], made["step"]) == (parent, 3)
+
+
+def test_the_advice_on_the_page_acts_on_the_reported_run_and_not_on_the_last_one(home):
+    calm = find_run(home, "calm")
+    advised = ("report", "export best-model --best", "answers", "recipe continue --set learner.last_version=9 --yes")
+    findings = tuple(finding("code", 1, "message", "run {}", f"p2prl {each} --json") for each in advised)
+    report = addressed(replace(make_report(read_versions(home, "calm")), findings=findings), home)
+    replies = []
+    for each in report.findings:
+        program, *words = shlex.split(each.command)
+        assert program == "p2prl" and f"`{each.command}`" in each.fix
+        done = CliRunner().invoke(group, words)
+        assert done.exit_code == 0, done.output
+        replies.append(json.loads(done.stdout))
+    reported, exported, _, continued = replies
+    assert (reported["id"], exported["step"], continued["parent"][:8]) == (calm.id, 1, calm.id)
 
 
 def test_a_file_of_no_known_run_says_which_one_it_continues(home):

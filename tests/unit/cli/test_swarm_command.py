@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
@@ -16,6 +17,9 @@ from p2prl import recipe
 from p2prl.cli.main import group
 from p2prl.cli.swarm import publish
 from p2prl.core.roster import Rosters
+from p2prl.node import contributors
+from p2prl.node.contributors import Contributor, Saved, Tally
+from p2prl.node.node import open_identity
 from p2prl.node.public import public_page
 from p2prl.peers.cards import Cards
 from p2prl.recipe import presets
@@ -23,6 +27,7 @@ from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import PeerRow, Status
+from p2prl.trust.reputation import short_peer_hash
 from tests import factories
 
 ANN = factories.identity(1).peer_id
@@ -171,8 +176,14 @@ def test_the_page_of_a_swarm_brings_its_card(tmp_path: Path) -> None:
     home.last_recipe.write_text((home.recipes / "sums.toml").read_text())
     assert "has no card yet" in p2prl(tmp_path, "page", str(site), fails=True).output
     made = json.loads(p2prl(tmp_path, "card", "--address", f"/ip4/8.8.4.4/tcp/9/p2p/{ANN}", "--json").stdout)
+    run = recipe.find(str(home.last_recipe))[0]
+    own, _ = open_identity(home, run)
+    tally = Tally(settled={short_peer_hash(ANN): 30, short_peer_hash(own.peer_id): 10}, num_settled=40)
+    saved = Saved(tally, {ANN: Contributor("ann", "full", 0, 0.0, has_left=False)})
+    contributors._file_of(home, run.root_id).write_bytes(msgspec.msgpack.encode(saved))
     p2prl(tmp_path, "page", str(site))
     text = (site / "index.html").read_text()
+    assert re.search(rf">ann<.*30 \(75.0%\).*>{own.name}<.*10 \(25.0%\)", text), "also while no node runs"
     assert made["card"] in text and "peer=/ip4/8.8.4.4/tcp/9/p2p/" in text
     assert (
         made["name"]

@@ -11,11 +11,12 @@ from p2prl.node.stores import Stores
 from p2prl.records import PeerInfo, Version
 from p2prl.runtime import codec
 from p2prl.telemetry.status import Status, StepRow, encode
+from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.store import KnownManifest, step_row
 from p2prl.versions.transfer.transfer import Progress
 from tests import factories
 from tests.sim.scripted_ports import write_version
-from tests.stores import status_of
+from tests.stores import control_of, status_of
 from tests.unit.conftest import MakeStores
 
 
@@ -67,6 +68,17 @@ def test_the_report_lists_versions_their_files_here_and_their_holders(
     assert (second.step, second.state_bytes, second.kept, second.holders) == (39, 0, "", (behind,))
     assert (first.ways[0].kind, first.ways[0].num_bytes, first.ways[0].held) == ("anchor", 1000, True)
     assert [row.step for row in report.versions] == [*range(40, 40 - MAX_VERSIONS, -1), 2]  # 2 is old, but on this disk
+
+
+def test_the_last_steps_and_the_use_of_ones_work_come_from_the_chain_and_so_survive_a_restart(stores: Stores) -> None:
+    follow(stores, 5, ())
+    assert [row.step for row in control_of(stores).steps(3)] == [3, 4, 5]
+    assert status_of(stores, {}).given.use == "pending"
+    versions = stores.versions
+    head = versions.known[versions.head_id].manifest
+    workers = (short_peer_hash(stores.context.me),) * len(head.group_ids)
+    versions.known[versions.head_id] = KnownManifest(msgspec.structs.replace(head, workers=workers), b"")
+    assert status_of(stores, {}).given.use == "used"
 
 
 def test_the_report_of_a_node_without_versions_is_empty(stores: Stores) -> None:

@@ -40,6 +40,15 @@ def test_the_status_says_whether_the_work_is_used(stores):
     assert status_of(stores, {}).given.use == ""
 
 
+def test_a_refused_node_is_not_told_to_wait_for_a_learner_and_its_advice_names_its_home(stores):
+    home = stores.context.home.command
+    fix = f"p2prl run 'INVITE', or {home} doctor; update p2prl with p2prl --install tasks"
+    stores.context.log.notice("not_member", "a peer refuses this node", fix)
+    status = status_of(stores, {})
+    assert "refuses" in status.swarm.no_leader and status.given.use == "unused" and "--home" in home
+    assert [item.fix for item in status.health] == [fix.replace("p2prl run", f"{home} run")]
+
+
 def test_the_best_version_is_one_that_can_be_rebuilt_here():
     rows = [
         VersionRow(step=step, version=str(step), reward=step / 10, ways=(WayRow(base_step=step - 1, held=step != 3),))

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from p2prl.core.members import Members
+from p2prl.node.status.peer_rows import peer_rows
 from p2prl.operations.members.removal import Removal, go_back, remove_members
 from p2prl.peers.ownership import settle_owner
 from p2prl.records import Roster
@@ -158,6 +159,8 @@ def test_nothing_that_a_removed_member_has_sent_is_trained_on(is_named, leader):
         remove_members(swarm.places[0].home, swarm.world.recipe, removal)
         assert await swarm.until(lambda: life.context.members.confirmed > {swarm.places[0].peer}, 10, 0.1)
         since = swarm.now
+        rows = peer_rows(life.stores)
+        assert [(row.peer_id, row.is_absent) for row in rows if row.is_removed] == [(removed, True)]
         await asyncio.sleep(90)
         later = [each for each in swarm.recorder.published.values() if each.at > since and each.node != 2]
         assert len(later) > 3 and removed not in {group.worker for each in later for group in each.groups}

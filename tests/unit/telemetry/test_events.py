@@ -90,14 +90,6 @@ async def test_an_event_just_before_closing_is_delivered() -> None:
     assert await reader == [1]
 
 
-def test_recent_returns_the_newest_events_oldest_first() -> None:
-    ring = EventBuffer()
-    for number, kind in enumerate(["step", "log", "step", "step"]):
-        ring.publish(kind, {"n": number})
-    assert [event.data for event in ring.recent(("step",), 2)] == [b'{"n":2}', b'{"n":3}']
-    assert ring.recent(limit=0) == []
-
-
 def test_an_unknown_type_is_a_bug_of_ours() -> None:
     with pytest.raises(AssertionError):
         EventBuffer().publish("gossip", {})

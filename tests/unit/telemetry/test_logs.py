@@ -71,7 +71,7 @@ def test_the_journal_gets_a_priority_instead_of_the_time(tmp_path: Path, monkeyp
     assert (tmp_path / "journal").read_text() == "<4>warn  web       slow\n"
 
 
-def test_the_ring_and_the_tail_get_the_lines() -> None:
+async def test_the_ring_and_the_tail_get_the_lines() -> None:
     ring = EventBuffer()
     with closing(Logs(stream=io.StringIO(), ring=ring)) as made:
         logs.get("web").info("one")
@@ -80,7 +80,8 @@ def test_the_ring_and_the_tail_get_the_lines() -> None:
         assert [line.event for line in made.tail("warning")] == ["two"]
         assert [line.event for line in made.tail(component="web", since_s=60)] == ["one"]
         assert [line.event for line in made.tail(limit=1)] == ["two"]
-    assert [msgspec.json.decode(event.data, type=LogLine).event for event in ring.recent(("log",))] == ["one", "two"]
+    ring.close()
+    assert [msgspec.json.decode(event.data, type=LogLine).event async for event in ring.subscribe(0)] == ["one", "two"]
 
 
 def test_the_level_holds_for_our_loops_and_logging_is_restored_at_the_end() -> None:

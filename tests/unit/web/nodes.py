@@ -97,6 +97,8 @@ class Node:
         self.stopped: list[float] = []
         self.asked: list[tuple] = []
         self.set = Limits()
+        self.step_rows: list[s.StepRow] = []
+        self.removed: tuple[str, ...] = ()
         self.on_stop = lambda: None
         self.numbers = figures.Series()
         for step in range(60):
@@ -192,6 +194,9 @@ class Node:
             f"reward/{HOSTILE}": [None, -3.0, -2.0, None],
         }
 
+    def steps(self, limit: int) -> list[s.StepRow]:
+        return self.step_rows[-limit:]
+
     def changes(self) -> tuple[s.Change, ...]:
         return s.Change(step=30, settings=("given up",)), s.Change(step=21, settings=(HOSTILE,))
 
@@ -199,10 +204,12 @@ class Node:
         curve = {"t": [0, 10, 30], "reward": [None, 0.4, 0.45], "eval_reward": [0.5, 0.625, 0.25]}
         scores = {"best_step": 10, "best_score": 0.625, "last_step": 30, "last_score": 0.25}
         return [
-            s.RunRow(name="addition", id="7c1e7c1e", settings={"environment.system": "none"}),
-            s.RunRow(name="unread", id="0a0a0a0a", problem="the store lacks a version"),
+            s.RunRow(name="addition", id="7c1e7c1e", settings={"reward.functions": "sum"}),
             s.RunRow(
-                name="hasty", id="5b5b5b5b", step=30, curve=curve, settings={"environment.system": HOSTILE}, **scores
+                name="unread", id="0a0a0a0a", problem="the store lacks a version", settings={"reward.functions": "sum"}
+            ),
+            s.RunRow(
+                name="hasty", id="5b5b5b5b", step=30, curve=curve, settings={"reward.functions": HOSTILE}, **scores
             ),
         ]
 
@@ -281,15 +288,16 @@ class Node:
         return [s.SwarmRow(name="words@calm-eel", task=HOSTILE, state="3 nodes, step 7")]
 
     def invite(self) -> str:
-        return self.status.swarm.invite and f"{self.status.swarm.invite}#key=secret"
+        return self.status.swarm.invite and f"{self.status.swarm.invite}#key=secret{len(self.removed) or ''}"
 
     def members(self) -> s.MembersReport:
-        return s.MembersReport(
-            owner=self.status.node.peer_id, members={identity(1).peer_id: "ann", identity(2).peer_id: HOSTILE}
-        )
+        names = {identity(1).peer_id: "ann", identity(2).peer_id: HOSTILE}
+        removed = {peer: names.pop(peer) for peer in self.removed}
+        return s.MembersReport(owner=self.status.node.peer_id, members=names, removed=removed)
 
     def revoke(self, keep: tuple[str, ...], remove: tuple[str, ...]) -> None:
         self.asked.append((keep, remove))
+        self.removed += remove
 
     def helpers(self) -> s.HelpersReport:
         rows = (

@@ -227,7 +227,7 @@ def test_vendored_files_have_the_hashes_in_their_readme() -> None:
 
 def test_the_page_is_small_and_loads_nothing_from_elsewhere() -> None:
     files = [path for path in STATIC.rglob("*") if not path.name.startswith(("LICENSE", "README", "vendor"))]
-    assert sum(path.stat().st_size for path in files) <= 160 * 1024
+    assert sum(path.stat().st_size for path in files) <= 176 * 1024
     for path in files:
         if path.parent == STATIC:
             assert "//" not in path.read_text().replace("// ", "").replace('xmlns="http://', ""), path

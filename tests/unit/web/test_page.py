@@ -1,32 +1,42 @@
-"""The page in a real Chromium: hostile names are text, its own policy holds, a lost node is reported."""
+"""The page in a real Chromium: it shows what the node has confirmed, changes nothing by accident, and text stays text."""
 
 import asyncio
+import contextlib
 import re
 import shutil
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
 import pytest
-from playwright.async_api import Page, async_playwright, expect
+import pytest_asyncio
+from playwright.async_api import Browser, Page, Route, async_playwright, expect
 
+from p2prl.config.limits import Limits
+from p2prl.core.pause import NOT_NEEDED
+from p2prl.errors import StoreError
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.status import (
     GivenStatus,
+    GpuUsage,
     HealthItem,
     PeerRow,
     RateStatus,
     StateStatus,
     StepRow,
     TrainingStatus,
+    Usage,
     encode,
+    rfc3339,
 )
 from p2prl.web.swarm_page import make_page
+from tests.factories import identity
 from tests.unit.web.nodes import HOSTILE, STARTED_AT, TOKEN, Served, served, status
 from tests.unit.web.test_swarm_page import swarm
 
-pytestmark = pytest.mark.needs("chromium")
+pytestmark = [pytest.mark.needs("chromium"), pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 SLOW_MS = 30_000
 PHONE = {"width": 390, "height": 800}
 RECORD_DRAWING = """() => {
@@ -42,16 +52,47 @@ RECORD_DRAWING = """() => {
 expect.set_options(timeout=SLOW_MS)
 
 
-@pytest.fixture
-async def page() -> AsyncIterator[Page]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser() -> AsyncIterator[Browser]:
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
             executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"]
         )
-        page = await browser.new_page(viewport={"width": 1200, "height": 900})
-        page.set_default_timeout(SLOW_MS)
-        yield page
+        yield browser
         await browser.close()
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(browser: Browser) -> AsyncIterator[Page]:
+    page = await browser.new_page(viewport={"width": 1200, "height": 900}, has_touch=True, timezone_id="UTC")
+    page.set_default_timeout(SLOW_MS)
+    yield page
+    await page.close()
+
+
+@contextlib.asynccontextmanager
+async def unanswered(page: Page, routes: str = "*") -> AsyncIterator[None]:
+    """Let requests wait until the end of the block, as a busy or suspended node does."""
+    is_over = asyncio.Event()
+
+    async def hold(route: Route) -> None:
+        await is_over.wait()
+        await route.continue_()
+
+    await page.route(f"**/api/v1/{routes}", hold)
+    try:
+        yield
+    finally:
+        is_over.set()
+
+
+def announce(node: Served, **over: object) -> None:
+    node.node.status = status(**over)
+    node.ring.publish("status", encode(node.node.status))
+
+
+async def painted(page: Page) -> None:
+    await page.evaluate("new Promise((done) => requestAnimationFrame(() => setTimeout(done)))")
 
 
 def complaints_of(page: Page) -> list[str]:
@@ -68,7 +109,7 @@ async def log_in(page: Page, node: Served) -> None:
         f"{node.url}/api/v1/login-code", headers={"Authorization": f"Bearer {TOKEN}"}
     )
     await page.goto(f"{node.url}/login#{(await reply.json())['code']}")
-    await expect(page.locator("#name")).to_have_text("quiet-otter", timeout=SLOW_MS)
+    await expect(page.locator("#name")).to_have_text("quiet-otter")
 
 
 async def check_on_a_phone(page: Page) -> None:
@@ -93,21 +134,22 @@ def step(number: int) -> StepRow:
     )
 
 
-@pytest.mark.slow
 async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, monkeypatch) -> None:
     added = figures.Figure("novelty", "Novelty", "share", "How new the answers are.", "%")
     monkeypatch.setattr(figures, "FIGURES", (*figures.FIGURES, added))
     async with served(EventBuffer()) as node:
         complaints = complaints_of(page)
-        node.ring.publish("step", step(41))
+        node.node.step_rows.append(step(41))
+        weights = msgspec.structs.replace(node.node.weights(), best=("1.9.cafecafe", 0.9))
+        node.node.weights = lambda: weights
         await log_in(page, node)
         assert "login" not in page.url
-        await expect(page.locator("#state")).to_have_text("working", timeout=SLOW_MS)
+        await expect(page.locator("#state")).to_have_text("working")
         await expect(page.locator("main")).to_contain_text("enable NTP")
-        await expect(page.locator(".plot canvas")).to_have_count(4, timeout=SLOW_MS)
+        await expect(page.locator(".plot canvas")).to_have_count(4)
         await expect(page.locator("#progress h2")).to_have_text(f"Learns to add numbers. {HOSTILE}")
-        await expect(page.locator("#example pre").first).to_have_text(f"2 + 2 = {HOSTILE}", timeout=SLOW_MS)
-        await expect(page.locator("#gave")).to_contain_text("1,157 groups, 12.9% of all", timeout=SLOW_MS)
+        await expect(page.locator("#example pre").first).to_have_text(f"2 + 2 = {HOSTILE}")
+        await expect(page.locator("#gave")).to_contain_text("1,157 groups, 12.9% of all")
         await expect(page.locator("#achievement")).to_contain_text("Since you joined, the model has improved.")
         await expect(page.locator("#achievement pre")).to_have_text([HOSTILE, "5", "4"])
         await expect(page.locator("#gave")).to_contain_text("9 compared but not kept, 50 not used yet, 3 grew too old")
@@ -116,14 +158,14 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
 
         await page.click("nav a[href='#peers']")
         await expect(page.locator("#learners td")).to_contain_text(["25.0%", "660", "2 of 5"])
-        await expect(page.locator("td.text").first).to_contain_text(HOSTILE, timeout=SLOW_MS)
+        await expect(page.locator("td.text").first).to_contain_text(HOSTILE)
         assert await page.locator("main img").count() == 0
         await check_on_a_phone(page)
 
         await page.click("nav a[href='#training']")
-        await expect(page.locator("#steps tbody tr")).to_have_count(1, timeout=SLOW_MS)
+        await expect(page.locator("#steps tbody tr")).to_have_count(1)
         node.ring.publish("step", step(42))
-        await expect(page.locator("#steps tbody tr").first).to_contain_text("1.42.deadbeef", timeout=SLOW_MS)
+        await expect(page.locator("#steps tbody tr").first).to_contain_text("1.42.deadbeef")
         with_values = [
             "Reward",
             "Held-out reward",
@@ -138,7 +180,7 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         await check_on_a_phone(page)
 
         await page.click("nav a[href='#answers']")
-        await expect(page.locator(".group pre").first).to_have_text(f"2 + 2 = {HOSTILE}", timeout=SLOW_MS)
+        await expect(page.locator(".group pre").first).to_have_text(f"2 + 2 = {HOSTILE}")
         await expect(page.locator(".group li")).to_have_count(2)
         await expect(page.locator(".group li").last).to_contain_text("expected 4, 1 token, truncated")
         await expect(page.locator(".episode dt")).to_have_text(["Turn 1", "Result", "Turn 2"])
@@ -146,22 +188,25 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         assert await page.locator("pre:has(sup)").text_content() == f"it is 41{HOSTILE}42"
         await page.fill("#ask [name=beside]", "0")
         await page.click("#ask button")
-        await expect(page.locator(".pairs h2 code")).to_have_text(["1.0.cafecafe", "1.41.cafecafe"], timeout=SLOW_MS)
+        await expect(page.locator(".pairs h2 code")).to_have_text(["1.0.cafecafe", "1.41.cafecafe"])
         await check_on_a_phone(page)
         await page.fill("#ask [name=peer]", "nobody")
         await page.select_option("#ask select", "worst")
         await page.click("#ask button")
-        await expect(page.locator("main")).to_contain_text("no peers have a name", timeout=SLOW_MS)
+        await expect(page.locator("main")).to_contain_text("no peers have a name")
         assert node.node.asked[-1] == ("worst", None, "nobody", "", 8)
         assert await page.locator("main img").count() == 0
         await check_on_a_phone(page)
 
         await page.click("nav a[href='#weights']")
-        await expect(page.locator("#versions tbody tr")).to_have_count(13, timeout=SLOW_MS)
+        await expect(page.locator("#versions tbody tr")).to_have_count(14)
+        await expect(page.locator("#versions tbody tr").last).to_contain_text(
+            re.compile("1.9.cafecafe.*the best", re.S)
+        )
         newest = page.locator("#versions tbody tr").first
         await expect(newest).to_contain_text("changes since step 41: 1.1 MB, 0.42%")
         await expect(page.locator("#versions tbody tr").nth(2)).to_contain_text("whole model: 269.1 MB")
-        await expect(page.locator("#versions tbody tr").last).to_contain_text("(not here)")
+        await expect(page.locator("#versions tbody tr").nth(12)).to_contain_text("(not here)")
         await expect(page.locator("main")).to_contain_text(
             re.compile(r"1\.44\.deadbeef: 1 of 3 files,\s+3.0 kB of 4.0 kB")
         )
@@ -169,71 +214,212 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
             re.compile(r"1\.43\.deadbeef\s*whole model\s*120\.0 MB of 269\.1 MB.*3\.1 MB/s\s*2 peers", re.S)
         )
         await expect(page.locator("meter").first).to_have_attribute("value", "3000")
-        await expect(page.locator(".plot canvas")).to_have_count(2, timeout=SLOW_MS)
+        await expect(page.locator(".plot canvas")).to_have_count(2)
         assert await page.locator("main img").count() == 0
         await check_on_a_phone(page)
 
         await page.click("nav a[href='#logs']")
-        await expect(page.locator(".log li")).to_have_count(2, timeout=SLOW_MS)
+        await expect(page.locator(".log li")).to_have_count(2)
         await expect(page.locator(".log li").last).to_contain_text("<img src=x")
         await page.fill("#filter", "group done")
         await expect(page.locator(".log li")).to_have_count(1)
         node.ring.publish("log", node.node.logs("info", "rollout", 0, 1)[0])
-        await expect(page.locator(".log li")).to_have_count(2, timeout=SLOW_MS)
+        await expect(page.locator(".log li")).to_have_count(2)
         await check_on_a_phone(page)
         assert complaints == []
 
 
-@pytest.mark.slow
-async def test_a_pause_and_limits_are_set_with_the_keyboard(page: Page) -> None:
+async def test_a_pause_takes_any_length_and_a_double_tap_does_not_undo_it(page: Page) -> None:
+    await page.set_viewport_size(PHONE)
     async with served() as node:
         await log_in(page, node)
-        await page.locator("#pause select").select_option("until I resume")
-        await page.locator("#pause button").press("Enter")
-        await expect(page.locator("#pause")).to_have_count(0, timeout=SLOW_MS)
+        dialog = page.get_by_role("dialog")
+        button = page.locator("#pause")
+        await button.dblclick()
+        await dialog.get_by_role("textbox").fill("soon")
+        await page.keyboard.press("Enter")
+        await expect(dialog.get_by_role("alert")).to_contain_text("'soon' is not a valid duration")
+        assert node.node.set == Limits()
+        await dialog.get_by_role("textbox").fill("2h 10m")
+        await page.keyboard.press("Enter")
+        await expect(button).to_have_text("Resume")
+        await expect(button).to_be_focused()
+        assert node.node.set.paused_until == STARTED_AT + 7800
+
+        box = await button.bounding_box()
+        touch = await page.context.new_cdp_session(page)
+        now = time.time()
+        for began_at in (now, now + 0.45):  # The second tap comes when the button pauses again.
+            for kind, points in (("touchStart", [{"x": box["x"] + 20, "y": box["y"] + 20}]), ("touchEnd", [])):
+                await touch.send(
+                    "Input.dispatchTouchEvent", {"type": kind, "touchPoints": points, "timestamp": began_at}
+                )
+            await expect(button).to_have_text("Pause")
+        await painted(page)
+        assert await dialog.count() == 0 and node.node.set == Limits()
+
+        await button.press("Enter")
+        await dialog.get_by_role("button", name="Until I resume").press("Enter")
         await expect(page.locator("#why")).to_have_text("Your pause lasts until you resume it.")
-        await page.locator("#resume").press("Enter")
-        await expect(page.locator("#pause")).to_have_count(1, timeout=SLOW_MS)
-        await page.get_by_label("Working hours").select_option("other")
-        await page.get_by_label("Work only at these times").fill("22:00-25:00")
-        await page.keyboard.press("Enter")
-        await expect(page.locator("#limits .bad")).to_contain_text(
-            "'25:00' is not a valid time of day", timeout=SLOW_MS
-        )
-        await page.get_by_label("Work only at these times").fill("22:00-7:00")
-        await page.keyboard.press("Enter")
-        await expect(page.locator("#limits")).to_contain_text("the node works", timeout=SLOW_MS)
-        assert (node.node.set.hours, node.node.set.battery) == ("22:00-7:00", "rest")
-        for label, key in (
-            ("Share of the time", "Home"),
-            ("Pause on battery", "Space"),
-            ("Traffic a day", "1"),
-            ("Pause when hotter", "7"),
-        ):
-            async with page.expect_response(lambda reply: reply.request.method == "POST"):
-                await page.get_by_label(label).press(key)
-        limits = node.node.set
-        assert (limits.share, limits.battery, limits.daily_traffic, limits.temperature) == ("10%", "work", "1GB", "70")
         await page.press("nav a[href='#weights']", "Enter")
         await page.press(".skip", "Enter")
         await expect(page.locator("main")).to_be_focused()
         assert page.url.endswith("#weights")
 
 
-@pytest.mark.slow
-async def test_the_owner_removes_a_member_in_the_peers_view(page):
+async def test_a_limit_shows_what_the_node_has_saved_and_a_mistake_stays_at_its_field(page: Page) -> None:
+    await page.set_viewport_size(PHONE)
     async with served() as node:
+        await log_in(page, node)
+        dialog = page.get_by_role("dialog")
+        traffic = page.get_by_role("button", name="Traffic a day")
+        battery = page.get_by_label("Pause on battery")
+        await expect(page.locator("#example")).to_be_visible()
+        for key in ("ArrowDown", "ArrowRight", "End", "Enter", "ArrowDown", "ArrowRight", "Enter"):
+            await (page.keyboard if await dialog.count() else traffic).press(key)
+        await dialog.get_by_role("textbox").fill("5")
+        await page.keyboard.press("Enter")
+        await expect(dialog.get_by_role("alert")).to_contain_text("'5' has no unit")
+        await expect(dialog.get_by_role("alert")).to_be_in_viewport(ratio=0.99)
+        await page.keyboard.press("Escape")
+        await expect(traffic).to_contain_text("No limit")
+        assert node.node.set == Limits()
+
+        await traffic.click()
+        await expect(dialog.get_by_role("textbox")).to_have_value("")
+        await expect(dialog.get_by_role("alert")).to_have_count(0)
+        await dialog.get_by_role("button", name="2 GB").click()
+        await expect(traffic).to_contain_text("2 GB")
+        await expect(traffic).to_be_focused()
+        await page.get_by_role("button", name="Working hours").click()
+        await dialog.get_by_role("textbox").fill("22:00-7:00")
+        await page.keyboard.press("Enter")
+        await expect(page.locator("#limits")).to_contain_text("the node works")
+
+        async with unanswered(page, "limits"):
+            await battery.dblclick()
+            await expect(page.locator("#battery")).to_contain_text("Waiting for the node")
+            await expect(battery).to_be_checked()
+        await expect(battery).not_to_be_checked()
+        assert node.node.set == Limits(daily_traffic="2GB", hours="22:00-7:00", battery="work")
+
+        why = "it has reached your traffic limit"
+        announce(node, state=StateStatus(now="paused", reasons=("traffic",), why=why, until=rfc3339(STARTED_AT)))
+        await expect(page.locator("#why")).to_contain_text(re.compile("resumes on Monday,? 21 September at 14:13"))
+        await page.locator(".cause").click()
+        await expect(dialog.locator("[aria-current]")).to_have_text("2 GB")
+        await page.keyboard.press("Escape")
+    await battery.click()
+    await expect(page.locator("#battery")).to_contain_text("has not confirmed")
+    await expect(battery).not_to_be_checked()
+
+
+async def test_a_removed_member_is_named_and_the_old_invite_is_not_copied_again(page):
+    await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    async with served() as node:
+        kept, removed = node.node.members().members
+
+        async def peers():
+            return [PeerRow(peer_id=removed, name="bob", is_removed=bool(node.node.removed))]
+
+        node.node.peers = peers
         await log_in(page, node)
         await page.click("nav a[href='#peers']")
         await page.get_by_role("button", name="Remove members").click()
         await page.locator("#members input").last.uncheck()
         await page.get_by_role("button", name="Replace the invite", exact=True).click()
-        await expect(page.locator("#members")).to_contain_text("The invite is replaced")
-        kept, removed = node.node.members().members
+        await expect(page.locator("#removed")).to_have_text(f"Removed: {HOSTILE}.")
+        await expect(page.locator("#peers .presence")).to_have_text(["this node", "removed"])
         assert ((kept,), (removed,)) in node.node.asked
 
+        await page.click("nav a[href='#overview']")
+        await page.get_by_role("button", name="Invite").click()
+        await expect(page.locator("#invite button")).to_have_text("Copied")
+        await expect(page.locator("main")).to_have_attribute("aria-busy", "false")
+        node.node.revoke((), (kept,))  # as in another tab
+        await page.click("#invite button")
+        await expect(page.locator("#invite pre")).to_contain_text(node.node.invite())
+        await expect(page.locator("#invite button")).to_have_text("Copied")
+        assert await page.evaluate("navigator.clipboard.readText()") == f"bin/p2prl run '{node.node.invite()}'"
+        announce(node, state=StateStatus(now="working", reasons=("not_member",)))
+        await expect(page.locator("#state")).to_have_text("not a member")
 
-@pytest.mark.slow
+
+async def test_a_resting_node_a_helper_and_cards_are_shown_as_they_are(page):
+    cards = (
+        GpuUsage(name="RTX 4090", busy_share=0.5, memory_bytes=9 * 10**9, total_memory_bytes=24 * 10**9, watts=310.4),
+        GpuUsage(name="GB10"),
+    )
+
+    async def usage():
+        return Usage(num_cpus=8, total_memory_bytes=10**9, gpus=cards)
+
+    async def peers():
+        return [PeerRow(peer_id=identity(3).peer_id, name="carl", role="full", work="gradients")]
+
+    async with served() as node:
+        node.node.usage = usage
+        node.node.peers = peers
+        node.node.status = status(
+            state=StateStatus(now="paused", reasons=(NOT_NEEDED.code,), why=NOT_NEEDED.why),
+            given=GivenStatus(helper="accepted"),
+            training=TrainingStatus(speed_up=0.1),
+        )
+        await log_in(page, node)
+        await expect(page.locator("#state")).to_have_text("resting")
+        await expect(page.locator("#pause")).to_have_text("Pause")
+        await expect(page.locator("#helper")).to_contain_text("You are a helper")
+        figures_of_cards = ["RTX 4090 50.0% 9.0 GB of 24.0 GB", "310 W", re.compile(r"GB10\s+-\s*$")]
+        await expect(page.locator("#usage .facts > div")).to_contain_text(figures_of_cards)
+        await check_on_a_phone(page)
+        await page.click("nav a[href='#peers']")
+        await expect(page.locator("#peers td.text")).to_contain_text(["quiet-otter resting", "carl helper"])
+        await expect(page.locator(".tiles")).not_to_contain_text("as fast")
+        announce(node, training=TrainingStatus(speed_up=2.5))
+        await expect(page.locator(".tiles")).to_contain_text("up to 2.5 times as fast")
+        await page.get_by_label("Find a peer").fill("nobody")
+        await expect(page.locator("main")).to_contain_text("No node has that name")
+
+
+async def test_more_answers_and_new_log_lines_leave_the_reader_in_place(page):
+    async with served() as node:
+        (group,) = (reading := await node.node.answers("newest", None, "", "", 8, None)).groups
+        line = node.node.logs("info", "rollout", 0, 1)[0]
+
+        async def answers(limit, **_):
+            newest = 100 + limit // 8  # The run goes on meanwhile.
+            groups = (msgspec.structs.replace(group, version=str(newest - age)) for age in range(limit))
+            return msgspec.structs.replace(reading, groups=tuple(groups))
+
+        node.node.answers = answers
+        node.node.logs = lambda limit, **_: [msgspec.structs.replace(line, event=f"line {n}") for n in range(limit)]
+        await log_in(page, node)
+        await page.click("nav a[href='#answers']")
+        await page.locator("#more").scroll_into_view_if_needed()
+        last = page.locator(".group", has=page.get_by_text("94", exact=True))
+        place = await last.bounding_box()
+        await page.click("#more")
+        await expect(page.locator(".group")).to_have_count(16)
+        assert await last.bounding_box() == place
+        await page.fill("#ask [name=step]", "9" * 17)
+        await page.keyboard.press("Enter")
+        assert await page.locator("#ask :invalid").get_attribute("name") == "step"
+        assert await page.locator(".group").count() == 16
+
+        await page.click("nav a[href='#logs']")
+        await expect(page.get_by_text("line 499 ")).to_be_in_viewport()
+        await page.locator(".log").evaluate("list => { list.scrollTop = 0; }")
+        await expect(page.get_by_role("button", name="To the newest")).to_be_enabled()
+        node.ring.publish("log", msgspec.structs.replace(line, event="the newest line"))
+        announce(node, state=StateStatus(now="draining"))
+        await expect(page).to_have_title(re.compile("draining"))
+        await expect(page.get_by_text("line 0 ")).to_be_in_viewport()
+        await page.get_by_role("button", name="To the newest").click()
+        await expect(page.get_by_text("the newest line")).to_be_in_viewport()
+        await page.fill("#filter", "no such words")
+        await expect(page.locator("main")).to_contain_text("None of the last lines matches")
+
+
 async def test_the_founder_accepts_all_who_offer_and_revokes_a_barred_helper(page):
     async with served() as node:
         complaints = complaints_of(page)
@@ -285,7 +471,6 @@ async def test_a_hundred_peers_fit_one_screen_of_a_phone(page):
 
 async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
     await page.set_viewport_size(PHONE)
-    await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     async with served() as node:
         lost = HealthItem(code="groups_lost", message="9 of 10 groups were too old", fix="use a faster line")
         node.node.status = status(
@@ -301,10 +486,7 @@ async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
             "2.0 GB",
             "97.0%",
         ):
-            await expect(page.get_by_text(text, exact=True)).to_be_in_viewport()
-        await page.get_by_role("button", name="Invite").click()
-        await expect(page.locator("#invite")).to_contain_text("Copied")
-        assert await page.evaluate("navigator.clipboard.readText()") == f"p2prl run '{node.node.invite()}'"
+            await expect(page.get_by_text(text, exact=True).first).to_be_in_viewport()
 
         await page.click("nav a[href='#peers']")
         first = page.locator("#peers tbody tr").first.locator("td")
@@ -338,7 +520,6 @@ async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
     await check_on_a_phone(page)
 
 
-@pytest.mark.slow
 async def test_the_charts_share_cursor_zoom_smoothing_and_axis(page):
     async with served() as node:
         complaints = complaints_of(page)
@@ -381,23 +562,22 @@ async def test_the_charts_share_cursor_zoom_smoothing_and_axis(page):
         assert await call("timesOf", {"t": [0, 1, 2, 3], "at": [None, 5, 4, 6]}) == [5, 5, 5, 6]
 
 
-@pytest.mark.slow
 async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
     async with served() as node:
         await log_in(page, node)
-        await expect(page.locator("#known option")).to_have_attribute("value", "sums@calm-eel", timeout=SLOW_MS)
+        await expect(page.locator("#known option")).to_have_attribute("value", "sums@calm-eel")
         await page.fill("#swarm input", "sums")
         await page.press("#swarm input", "Enter")
-        await expect(page.locator("[role=alert].bad")).to_have_text("no such swarm", timeout=SLOW_MS)
+        await expect(page.locator("[role=alert].bad")).to_have_text("no such swarm")
         await page.fill("#swarm input", "sums@calm-eel")
         await page.press("#swarm input", "Enter")
-        await expect(page.locator("[role=alert].bad")).to_have_count(0, timeout=SLOW_MS)
+        await expect(page.locator("[role=alert].bad")).to_have_count(0)
         assert node.node.asked[-1] == ("sums@calm-eel",)
         page.once("dialog", lambda dialog: dialog.dismiss())
         await page.click("#search")
         page.once("dialog", lambda dialog: dialog.accept())
         await page.click("#search")
-        await expect(page.locator(".found")).to_contain_text("3 nodes, step 7", timeout=SLOW_MS)
+        await expect(page.locator(".found")).to_contain_text("3 nodes, step 7")
         assert node.node.asked.count(("search",)) == 1, "only with consent"
         async with page.expect_response("**/api/v1/join"):
             await page.click(".found button")
@@ -406,34 +586,44 @@ async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
             page.once("dialog", lambda dialog: dialog.accept())
             await page.click("#leave")
         assert node.node.stopped == [60.0]
-    await expect(page.locator("#banner")).to_contain_text("has left the swarm", timeout=SLOW_MS)
+    await expect(page.locator("#banner")).to_contain_text("has left the swarm")
 
 
-@pytest.mark.slow
-async def test_the_page_reports_a_lost_node_and_its_return(page: Page) -> None:
-    ring = EventBuffer()
-    async with served(ring) as node:
+async def test_the_page_reports_a_suspended_node_a_lost_one_and_its_return(page: Page) -> None:
+    banner = page.locator("#banner")
+    await page.clock.install()
+    async with served() as node:
+        announce(node, given=GivenStatus(use="used"))
         await log_in(page, node)
-        await expect(page.locator("#state")).to_have_text("working", timeout=SLOW_MS)
-        port = node.port
-    await expect(page.locator("#banner")).to_contain_text("does not answer", timeout=SLOW_MS)
-    async with served(EventBuffer(first_id=10_000), port) as node:
-        await expect(page.locator("#banner")).to_have_text("", timeout=SLOW_MS)
-        node.ring.publish("status", encode(node.node.status).replace(b'"now":"working"', b'"now":"draining"'))
-        await expect(page.locator("#state")).to_have_text("draining", timeout=SLOW_MS)
+        await expect(page.locator("#use")).to_have_text("Your work is used.")
+        async with unanswered(page):
+            await page.locator("#leave").scroll_into_view_if_needed()
+            await page.clock.run_for(7000)
+            assert "does not answer" in await banner.text_content()
+            await expect(banner).to_be_in_viewport(ratio=0.99)
+            await expect(page.locator("#state")).to_have_text("no answer")
+            await expect(page.locator("#use")).to_have_text("")
+        await expect(page.locator("#state")).to_have_text("working")
+    await expect(banner).to_contain_text("does not answer")
+    async with served(EventBuffer(first_id=10_000), node.port) as node:
+        node.node.set = Limits(share="50%")
+        await page.clock.run_for(4000)
+        await expect(banner).to_have_text("")
+        await expect(page.get_by_role("button", name="Share of the time")).to_contain_text("50%")
 
 
-@pytest.mark.slow
-async def test_without_a_login_the_page_explains_how_and_shows_nothing(page: Page) -> None:
+async def test_without_a_login_the_page_explains_how_and_with_one_a_used_link_does_no_harm(page: Page) -> None:
     async with served() as node:
         await page.goto(node.url)
-        await expect(page.locator("#banner")).to_contain_text("p2prl web", timeout=SLOW_MS)
+        await expect(page.locator("#banner")).to_contain_text("p2prl web")
         await expect(page.locator("body")).not_to_contain_text("quiet-otter")
         await page.goto(f"{node.url}/login#wrong-code")
-        await expect(page.locator("#banner")).to_contain_text(re.compile("login code is wrong"), timeout=SLOW_MS)
+        await expect(page.locator("#banner")).to_contain_text(re.compile("login code is wrong"))
+        await log_in(page, node)
+        await page.goto(f"{node.url}/login#used-code")
+        await expect(page.locator("#state")).to_have_text("working")
 
 
-@pytest.mark.slow
 async def test_ones_part_and_an_answer_can_be_saved_as_pictures(page: Page, tmp_path: Path) -> None:
     async with served() as node:
         complaints = complaints_of(page)
@@ -456,21 +646,19 @@ async def test_ones_part_and_an_answer_can_be_saved_as_pictures(page: Page, tmp_
         assert complaints == []
 
 
-@pytest.mark.slow
 async def test_the_leader_is_not_asked_again_for_an_example_until_the_next_evaluation(page: Page) -> None:
     async with served() as node:
         asked = []
         node.node.improvement = lambda: asked.append("no task has improved")
-        async with page.expect_response("**/api/v1/answers?limit=8"):  # the last request of a refresh
-            await log_in(page, node)
+        await log_in(page, node)
+        await expect(page.locator("#example")).to_be_visible()
         num_asked = len(asked)
         for _ in range(2):
-            async with page.expect_response("**/api/v1/usage"):
+            async with page.expect_response("**/api/v1/credit"):
                 await page.evaluate("dispatchEvent(new Event('hashchange'))")
         assert len(asked) == num_asked > 0
 
 
-@pytest.mark.slow
 async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
     """As in a week, in which each kind of event comes again and again and all pages are opened."""
     async with served() as node:
@@ -481,15 +669,15 @@ async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
         for number in range(500, 2001, 500):
             for event in range(number - 500, number):
                 rates = RateStatus(rollout_tokens_per_s=event + 1)
-                node.ring.publish("status", encode(msgspec.structs.replace(node.node.status, rates=rates)))
+                announce(node, rates=rates)
                 node.ring.publish("step", encode(step(event)))
                 if event % 50 == 0:  # the ring keeps the newest events alone
-                    await page.evaluate("new Promise((done) => requestAnimationFrame(() => setTimeout(done)))")
+                    await painted(page)
             for tab in ("peers", "training", "answers", "weights", "logs", "overview"):
                 await page.click(f"nav a[href='#{tab}']")
-                await expect(page.locator("main")).to_have_attribute("data-page", tab, timeout=SLOW_MS)
-            await expect(page.locator("#help")).to_contain_text(f"{number:,}", timeout=SLOW_MS)
-            await expect(page.locator(".plot canvas")).to_have_count(4, timeout=SLOW_MS)
+                await expect(page.locator("main")).to_have_attribute("data-page", tab)
+            await expect(page.locator("#help")).to_contain_text(f"{number:,}")
+            await expect(page.locator(".plot canvas")).to_have_count(4)
             await probe.send("HeapProfiler.collectGarbage")
             found = {each["name"]: each["value"] for each in (await probe.send("Performance.getMetrics"))["metrics"]}
             sizes.append((found["Nodes"], found["JSEventListeners"], found["JSHeapUsedSize"]))
@@ -497,7 +685,6 @@ async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
         assert last[0] <= nodes + 20 and last[1] <= listeners + 5 and last[2] <= heap + 2**19, sizes
 
 
-@pytest.mark.slow
 async def test_a_visitor_on_a_phone_sees_whole_commands_and_copies_them(page, tmp_path):
     invite = "p2prl://" + "ab" * 60
     (tmp_path / "index.html").write_text(make_page(swarm(invite=invite), STARTED_AT))
@@ -510,8 +697,7 @@ async def test_a_visitor_on_a_phone_sees_whole_commands_and_copies_them(page, tm
     assert await page.evaluate("navigator.clipboard.readText()") == f"bin/p2prl run {invite}"
 
 
-@pytest.mark.slow
-async def test_runs_share_their_charts_and_a_first_score_is_shown_once(page: Page, tmp_path: Path) -> None:
+async def test_runs_share_their_charts_and_a_first_score_is_shown_once(page: Page) -> None:
     async with served(EventBuffer()) as node:
         node.node.status = status(
             training=TrainingStatus(step=42, eval_base=0.125, eval_reward=0.125, eval_version="0")
@@ -523,16 +709,21 @@ async def test_runs_share_their_charts_and_a_first_score_is_shown_once(page: Pag
         await expect(page.locator(".plot canvas")).to_have_count(2)
         legend = [
             re.compile(rf"{name}\s+{value}")
-            for name, value in [("addition", 0.7), ("hasty", 0.25), ("addition", 0.8), ("hasty", 0.45)]
+            for name, value in [
+                ("addition", 0.7),
+                ("hasty", r"0.250\s+at step 30"),
+                ("addition", 0.8),
+                ("hasty", r"0.450\s+at step 30"),
+            ]
         ]
         await expect(page.locator(".legend button")).to_have_text(legend)
-        await expect(page.locator("#runs td")).to_contain_text(["0.625 at version 10", "0.250 at version 30", HOSTILE])
-        await page.screenshot(path=tmp_path / "runs.png")
+        await expect(page.locator("#runs td")).to_contain_text(["0.625 at version 10", "0.250 at version 30"])
+        await expect(page.locator("#settings td")).to_have_text(["reward.functions", "sum", "sum", HOSTILE])
+        await expect(page.locator("#incomparable")).to_contain_text("reward.functions")
         await check_on_a_phone(page)
         assert not complaints and await page.locator("main img").count() == 0
 
 
-@pytest.mark.slow
 async def test_the_report_shows_a_running_and_a_stopped_run_with_completions_as_text(page: Page) -> None:
     async with served(EventBuffer()) as node:
         complaints = complaints_of(page)
@@ -546,7 +737,21 @@ async def test_the_report_shows_a_running_and_a_stopped_run_with_completions_as_
         await expect(page.locator("main pre")).to_have_text([HOSTILE] * 3)
         assert await page.locator("main img").count() == 0
         await check_on_a_phone(page)
-        await page.select_option("#verdict select", "5b5b5b5b")
+        async with unanswered(page, "report*"):
+            await page.select_option("#reported", "5b5b5b5b")
+            await expect(page.locator("#loading")).to_be_visible()
+            await expect(page.locator("#verdict")).to_have_count(0)
         await expect(page.locator("#verdict")).to_contain_text("has finished at version 30")
         await expect(page.locator("#findings")).to_contain_text("No problem")
+        await expect(page.locator("#loading")).to_be_hidden()
         assert not complaints
+
+        async def unreadable(run):
+            raise StoreError("the store lacks a version")
+
+        await page.click("nav a[href='#logs']")
+        node.node.report = unreadable
+        await page.click("nav a[href='#report']")
+        await expect(page.locator("main [role=alert]")).to_contain_text("the store lacks a version")
+        await expect(page.locator("#findings")).to_have_count(0)
+        await expect(page.locator("#banner")).to_have_text("")
