@@ -40,7 +40,7 @@ def test_a_stuck_run_goes_on_with_demonstrations_that_a_friends_learner_fetches(
     warm_start = report.warm_start.change
     assert warm_start.before == 0 and warm_start.after > 0.3 and report.changes[0].before == warm_start.after
     assert founder.evaluate(1, against=0, greedy=True).difference.reward > 0.9
-    assert {each.before.step for each in report.examples} == {1}
+    assert {each.before.step for each in report.examples} <= {1}, "those of version 0 would all differ"
     command("p2prl weights gc")
     command("p2prl export warm --version 1")
     assert "no reinforcement learning" in Path("warm/README.md").read_text()

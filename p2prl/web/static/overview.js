@@ -113,7 +113,7 @@ function pauseButton(state, actions) {
       title: 'Pause',
       text: 'The node frees its memory, and resumes by itself at the end.',
       presets: PAUSES,
-      example: '45m, 3d or until 22:00',
+      example: '45m or until 22:00',
       verb: 'Pause',
       save: (time) => actions.send('pause', { time }),
     })}
