@@ -14,6 +14,7 @@ import pytest
 
 from p2prl.evaluation.loops.cross_check import CONCLUSIVE_AFTER, PUBLISH_EVERY_S, STOPPED
 from p2prl.evaluation.loops.evaluator import ScoreReport
+from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.recipe.sections import EvalSection
@@ -27,6 +28,12 @@ from tests.sim.scripted_engine import END_ID, ScriptedEngine, stamped
 from tests.sim.scripted_ports import read_version
 
 SCORED = EvalSection(prompts=16, every=2, nodes=0)  # As in a large swarm, no learner is drawn to evaluate.
+
+
+@pytest.fixture(autouse=True)
+def no_recoveries(monkeypatch):
+    """An honest leader undoes a first collapse without blame (`tests/unit/sim/test_collapses.py`). A thief would not."""
+    monkeypatch.setattr(CollapseRecovery, "_suspicion", lambda *_: None)
 
 
 class Tasting(ScriptedEngine):

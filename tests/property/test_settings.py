@@ -14,6 +14,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.settings import defaults, dotted, without_none
 from p2prl.operations.successor import ContinueRequest
 from p2prl.recipe import Recipe
+from p2prl.recipe.outdated import UNUSED_KEYS
 from p2prl.runtime.paths import Home
 
 VALUES = {
@@ -55,7 +56,7 @@ def draft(folder, settings):
 @pytest.mark.usefixtures("prepare_in_process")
 def test_every_key_is_applied_or_refused_in_both_forms(tmp_path):
     rng = random.Random(0)
-    values = {key: other_value(default, rng) for key, default in defaults(Recipe)} | VALUES
+    values = {key: other_value(default, rng) for key, default in defaults(Recipe) if key not in UNUSED_KEYS} | VALUES
     num_applied = 0
     for key, value in values.items():
         settings = nested(key, value, rng)
