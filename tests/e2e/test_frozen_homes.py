@@ -22,6 +22,8 @@ REQUESTS = {
     for path in FOLDER.glob("requests-*.json")
     for name, request in json.loads(path.read_text()).items()
 }
+# This home was credited with the batch of four groups that its warm start lists, and that taught nothing.
+CREDIT_WITHOUT_WARM_START = {"0.9.0": {"groups": 28, "versions": 7, "completions": 112}}
 UP_TO_DATE = {"0.9.0"}
 FORGET_LAST_SCORE = {"0.3.0", "0.4.0", "0.5.0"}  # They showed their newest version's score, but never stored it.
 
@@ -88,7 +90,7 @@ def test_a_home_reads_as_in_its_own_release(sh, name):
     if "answers" in said:
         assert said["answers"]["groups"]
         assert_kept(said["answers"]["groups"], today["answers"]["groups"])
-        assert_kept(said["credit"]["ever"], today["credit"]["ever"])
+        assert_kept(CREDIT_WITHOUT_WARM_START.get(name, said["credit"]["ever"]), today["credit"]["ever"])
     if "report" in said:
         facts = ("id", "step", "verdict", "changes", "best_step", "best_score")
         assert_kept({key: said["report"][key] for key in facts}, today["report"])
