@@ -37,6 +37,12 @@ _THOUGHTS = (THOUGHT, "reasoning", "thinking")
 _WEIGHTS = ("weight", "loss", "loss_scale", "loss_weight", "train", "training")
 _SPANS = ("train_detail", "training_detail", "reasoning_train_detail", "reasoning_training_detail")  # axolotl's
 _KNOWN_KEYS = frozenset({"role", "from", "id", "tool_call_id", *_BODIES, *_THOUGHTS, *_WEIGHTS, *_SPANS})
+_PLAIN_PART_KEYS = frozenset({"type", "text", *_WEIGHTS})
+_TEXT_KEYS = frozenset({*_PLAIN_PART_KEYS, "value", "content"})
+_NUMBER = re.compile(r"\d+(\.\d*)?(e-\d+)?")
+_MEDIA = re.compile("image|audio|video|file")
+_ARGUMENTS = ("arguments", "parameters", "input", "args")
+_CALL_KEYS = frozenset({"type", "id", "call_id", "index", "name", *_ARGUMENTS, *_WEIGHTS})
 _TAGGED_CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
 
 
@@ -100,6 +106,8 @@ def _turns(item: Any, where: str, remarks: list[str]) -> Iterator[Turn]:
         content = _result_text(content)
     elif content is None and (calls or thoughts):
         content = ""
+    elif role == "assistant" and content is not None and not any(map(_is_part, _as_list(content))):
+        content = "" if content == [] and (calls or thoughts) else as_text(content)
     parts = [{"text": each} if isinstance(each, str) else each for each in _as_list(content)]
     if not role or not all(isinstance(part, dict) for part in parts):
         raise _no_message(where)
@@ -109,6 +117,9 @@ def _turns(item: Any, where: str, remarks: list[str]) -> Iterator[Turn]:
         kind, value = _part(part, where)
         if kind == "text" and value.strip() and len(calls) > num_beside:
             remarks.append("have text after a call, which is moved before it")
+        if kind == "text":
+            unknown = (key for key, each in part.items() if key not in _TEXT_KEYS and not is_empty(each))
+            remarks += (f"have the key {key[:50]!r} in a part of a message, which is not used" for key in unknown)
         found[kind].append(value)
     known = (*_KNOWN_KEYS, "name") if role == "tool" else _KNOWN_KEYS
     unknown = (key for key, value in message.items() if key not in known and not is_empty(value))
@@ -130,6 +141,16 @@ def _turns(item: Any, where: str, remarks: list[str]) -> Iterator[Turn]:
         yield turn
 
 
+def _is_part(item: Any) -> bool:
+    """Tell a part of a message from an item of a JSON reply, such as {"text": "Oslo", "type": "city"}."""
+    if not isinstance(item, dict):
+        return False
+    given = without_nulls(item)
+    if not (name := str(given.get("type", ""))):
+        return "text" in given and given.keys() <= _PLAIN_PART_KEYS
+    return name in _PARTS or name in given or name in ("refusal", "redacted_thinking") or bool(_MEDIA.search(name))
+
+
 def _no_message(where: str) -> ConfigError:
     return ConfigError(f"{where} needs a role (system, user, assistant or tool) and text as content; correct it")
 
@@ -138,7 +159,7 @@ def _part(part: Turn, where: str) -> tuple[str, Any]:
     """Return the kind of a part of a message's content, and its value. Images would be one more kind."""
     kind = _PARTS.get(name := str(part.get("type") or "text"))
     if kind is None:
-        what = "an image or other media" if re.search("image|audio|video|file", name) else f"a part of type {name!r}"
+        what = "an image or other media" if _MEDIA.search(name) else f"a part of type {name!r}"
         raise ConfigError(f"{where} holds {what}, which can't be trained on; remove that row")
     value = next((part[key] for key in (name, "text", "value", "content") if part.get(key) is not None), None)
     if kind == _CALL:
@@ -167,9 +188,9 @@ def _result_text(content: Any) -> str:
 
 def _weight(item: Turn) -> float | None:
     """Return the least weight that a message or a part is marked with."""
-    marks = (str(item[key]).strip().lower() for key in _WEIGHTS if item.get(key) is not None)
+    marks = (str(each).strip().lower() for key in _WEIGHTS for each in _as_list(item.get(key)) if each is not None)
     words = {"true": 1.0, "yes": 1.0}
-    weights = (float(mark) if re.fullmatch(r"\d+(\.\d*)?", mark) else words.get(mark, 0.0) for mark in marks if mark)
+    weights = (float(mark) if _NUMBER.fullmatch(mark) else words.get(mark, 0.0) for mark in marks if mark)
     return min(weights, default=None)
 
 
@@ -204,14 +225,16 @@ def tagged_calls(text: str) -> tuple[str, list[Turn]] | None:
     calls = [from_json(piece) for piece in pieces[::2]]
     if not calls or "".join(pieces[1::2]).strip() or not all(map(_function, calls)):
         return None
-    return before.rstrip(), [_call(call, "") for call in calls]
+    return before.rstrip(), [_call(call, "a message") for call in calls]
 
 
 def _call(call: Any, where: str) -> Turn:
     function = _function(call)
     if function is None:
         raise ConfigError(f'{where} has an unreadable tool call; write it like {{"name": "f", "arguments": {{}}}}')
-    arguments = function.get("arguments") or function.get("parameters") or function.get("input") or {}
+    arguments = next(filter(None, map(function.get, _ARGUMENTS)), {})
+    if function.keys().isdisjoint(_ARGUMENTS) and (others := without_nulls(function).keys() - _CALL_KEYS):
+        raise ConfigError(f"{where} has a tool call with the key {min(others)[:50]!r}; put its values into `arguments`")
     if isinstance(arguments, str) and arguments.startswith('"'):  # They were encoded twice.
         arguments = inner[0] if isinstance(inner := from_json(f"[{arguments}]"), list) else arguments
     named = {"id": str(call["id"])} if call.get("id") else {}

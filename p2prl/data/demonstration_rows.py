@@ -100,6 +100,12 @@ class DemonstrationRow:
         system = self._take(SYSTEMS) if prompt[0]["role"] != "system" else None
         if not is_empty(system):
             prompt.insert(0, {"role": "system", "content": as_text(system)})
+        if self._tools and prompt[0]["role"] == "system" and "<tools>" in prompt[0]["content"]:
+            self.remarks.append("list tools in their system message and in a column, so the model may see them twice")
+        if isinstance(reward := lookup(self._columns, "reward"), int | float) and reward <= 0:
+            self.remarks.append(
+                "have a reward of 0 or less, and are trained like any other; remove those that are wrong"
+            )
         return demonstration_of(prompt, completion, self._tools, self.remarks)
 
     def read_reply(self, name: str, prompt: list[Turn], tools: list[Turn]) -> Demonstration:

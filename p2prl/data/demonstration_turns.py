@@ -4,6 +4,7 @@
 """
 
 import copy
+import itertools
 import json
 import re
 from collections.abc import Sequence
@@ -21,11 +22,11 @@ _TAGGED_RESULT = re.compile(r"<tool_response>\n?(.*?)\n?</tool_response>", re.DO
 def read_turns(messages: list[Any], tools: Sequence[Turn], remarks: list[str]) -> list[Turn]:
     """Raises ConfigError."""
     chat = read_messages(_without_padding(messages, tools, remarks), ROW, remarks)
-    has_results = any(turn["role"] == "tool" for turn in chat)
+    has_tools = bool(tools) or any(turn["role"] == "tool" for turn in chat)
     turns: list[Turn] = []
     for turn in chat:
         before = turns[-1] if turns else {"role": ""}
-        if turn["role"] == "assistant" and has_results and (tagged := tagged_calls(turn["content"])):
+        if turn["role"] == "assistant" and has_tools and (tagged := tagged_calls(turn["content"])):
             turn |= {"content": tagged[0], "tool_calls": turn.get("tool_calls") or tagged[1]}
         if turn["role"] == "tool":
             turns += _untagged(turn)
@@ -114,24 +115,29 @@ def demonstration_of(
 
 
 def _in_order(turns: list[Turn]) -> list[Turn]:
-    """Check that the turns could have been played, and name the tool of each result."""
+    """Check that the turns could have been played, and give results the names and the order of their calls."""
     named: list[Turn] = []
-    unanswered: list[Turn] = []
+    unanswered: dict[int, Turn] = {}
+    results: dict[int, Turn] = {}  # of the last reply's calls, by their numbers
     for turn in turns:
         if turn["role"] == "system" or (named and turn["role"] == named[-1]["role"] == "assistant"):
             raise ConfigError(f"the completion of {ROW} has a message of the {turn['role']} out of turn; correct it")
         if turn["role"] == "assistant":
-            unanswered = list(turn.get("tool_calls", ()))
+            unanswered = dict(enumerate(turn.get("tool_calls", ())))
             if UNTRAINED not in turn:
                 _check_reply(turn)
         elif turn["role"] == "tool":
             if not unanswered:
                 raise ConfigError(f"{ROW} has the result of a tool without its call; correct it")
-            by_id = (each for each in unanswered if each.get("id", "") == turn.get("tool_call_id"))
-            by_name = (each for each in unanswered if each["function"]["name"] == turn.get("name"))
-            call = next(by_id, None) or next(by_name, unanswered[0])
-            unanswered.remove(call)
-            turn = {"role": "tool", "name": call["function"]["name"], "content": turn["content"]}
+            by_id = (place for place, call in unanswered.items() if call.get("id", "") == turn.get("tool_call_id"))
+            by_name = (place for place, call in unanswered.items() if call["function"]["name"] == turn.get("name"))
+            number = next(itertools.chain(by_id, by_name, unanswered))
+            del named[len(named) - len(results) :]
+            name = unanswered.pop(number)["function"]["name"]
+            results[number] = {"role": "tool", "name": name, "content": turn["content"]}
+            named += (results[place] for place in sorted(results))
+            continue
+        results = {}
         named.append(turn)
     return named
 

@@ -2,7 +2,8 @@
 
 A function *grades* if it pays the same completion differently for different rows, as one that compares with a reference
 answer does. The others judge only the form, and a wrong completion may earn all that they pay. A completion is right if it
-has the highest value of each grading function. That is taken as full marks only if it is 1, or the better of two values.
+has the highest value of each grading function. That is taken as full marks only if it is 1, or above 1 and the better of
+two values. Of -1 and 0, the better one may be what a well-formed wrong answer earns.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -45,7 +46,7 @@ class PassMarks:
         """Say which function may pay more for a better completion than any that was seen, or return ""."""
         for name, mark in self.marks.items():
             levels = self._levels[name]
-            if mark != 1 and (len(levels) > 2 or 0 < mark < 1):
+            if mark != 1 and (len(levels) > 2 or 0 < mark < 1 or levels[0] < mark <= 0):
                 return f"{name} pays values like {', '.join(f'{level:g}' for level in levels)}, which may be partial credit"
         return ""
 

@@ -12,7 +12,7 @@ from tomlkit import TOMLDocument
 from p2prl.core.lineage import Lineage
 from p2prl.data import demonstrations
 from p2prl.data.chats import THOUGHT, UNTRAINED, Turn
-from p2prl.data.demonstration_rows import CHATS, THOUGHTS, DemonstrationRow, TaskColumns, rows_within
+from p2prl.data.demonstration_rows import CHATS, REPLIES, THOUGHTS, DemonstrationRow, TaskColumns, rows_within
 from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration, count_rows
 from p2prl.data.files import TRAIN, split_of
 from p2prl.data.layout import known_columns
@@ -93,6 +93,12 @@ class _Tally:
             return None
         self.remarks += ((where, remark) for remark in dict.fromkeys(row.remarks))
         return demonstration
+
+    def leave_out_if_bad(self, row: DemonstrationRow, where: str) -> bool:
+        if is_bad := row.is_marked_bad:
+            self.num_rows += 1
+            self.faults.append((where, "are marked as bad by their label. If that is a class, rename its column"))
+        return is_bad
 
     def tell(self, reporter: Reporter) -> None:
         if self.taken:
@@ -212,10 +218,7 @@ def _from_files(
 ) -> Iterator[Demonstration]:
     for columns, where in _training_rows(source, task, params, reporter):
         row = DemonstrationRow(columns, task)
-        if row.is_marked_bad:
-            tally.num_rows += 1
-            tally.faults.append((where, "are marked as bad by their label"))
-        elif demonstration := tally.read(row, where, row.read):
+        if not tally.leave_out_if_bad(row, where) and (demonstration := tally.read(row, where, row.read)):
             taken = {"replies": row.reply_column or row.chat_column, "thoughts": row.thought_column}
             tally.taken |= {f"their {what} from the column {name}": None for what, name in taken.items() if name}
             tally.unused |= dict.fromkeys(row.unused_columns)
@@ -230,12 +233,10 @@ def _from_column(
         raise ConfigError(f"{COLUMN_PREFIX}{name} needs a task from one data set. Add --data FILE, or name a file")
     indices = range(len(rows.file.split.training))
     stored = (rows.file.row(index)[0] for index in indices)
-    is_rated = name.lower() == "completion"
     filled = [
         index
         for index, columns in zip(indices, stored, strict=True)
-        if (lookup(columns, name) in ([], {}) or not is_empty(lookup(columns, name)))
-        and not (is_rated and DemonstrationRow(columns, task).is_marked_bad)
+        if lookup(columns, name) in ([], {}) or not is_empty(lookup(columns, name))
     ]
     if not filled:
         known = (column for column in rows.file.row(0)[0] if not column.startswith("_"))
@@ -247,5 +248,7 @@ def _from_column(
         columns, where = rows.file.row(index)
         prompt, tools = split_tools(rows.messages(index))
         row = DemonstrationRow(columns, task)
+        if name.lower() in REPLIES and tally.leave_out_if_bad(row, where):
+            continue
         if demonstration := tally.read(row, where, partial(row.read_reply, name, prompt, [*map(dict, tools)])):
             yield demonstration

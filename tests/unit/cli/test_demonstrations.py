@@ -59,6 +59,14 @@ def continued(*words):
     return recipes.load(Path("mine.toml")), said
 
 
+@pytest.mark.parametrize("column", ["completion", "response"])
+def test_rows_of_a_column_that_a_label_rejects_are_counted(column):
+    rows = enumerate(sums(10, 12))
+    write("rows.jsonl", [row | {column: row["answer"], "label": number > 1} for number, row in rows])
+    _, said = new("mine", "--param", "answer=answer", "--demonstrations", f"column:{column}")
+    assert "on 6 demonstrations" in said and "2 of 8" in said and "marked as bad" in said
+
+
 def test_mistakes_show_before_anyone_trains():
     wrong = {"question": "20+10=", "completion": "30"}
     write(

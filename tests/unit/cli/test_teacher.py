@@ -29,7 +29,7 @@ def marks_of(*probes, seen=(), all_grade=False):
     return marks
 
 
-@pytest.mark.parametrize(("right", "wrong"), [(1, 0), (5, 0), (100, -100), (0, -1), (8, 3)])
+@pytest.mark.parametrize(("right", "wrong"), [(1, 0), (5, 0), (100, -100), (1, -1), (8, 3)])
 def test_the_better_of_two_grades_passes_whatever_the_form_earns(right, wrong):
     marks = marks_of(([right, wrong, wrong], 3), ([wrong, wrong], 0.25))
     assert not marks.doubt and marks.marks == {"correct": right}
@@ -45,6 +45,7 @@ def test_of_many_grades_only_one_is_known_to_be_the_highest():
 
 def test_a_teacher_that_is_always_wrong_sets_no_mark():
     assert "every completion 0" in marks_of(([0, 0], 3)).doubt
+    assert "partial" in marks_of(([0, -1], 3)).doubt, "a query that runs earns 0, and a right one would earn 1"
     assert "other prompts" in marks_of(([1, 1], 1), seen=[0]).doubt, "one function pays for the form and the answer"
     assert "every completion 3" in marks_of(([3], 1), all_grade=True).doubt
 

@@ -95,12 +95,12 @@ def test_a_thought_may_have_its_own_column():
     assert read(row).completion == [REPLY | {"reasoning_content": "Hm."}]
 
 
-def test_results_get_the_names_of_their_calls_and_a_last_one_is_dropped():
+def test_results_get_the_names_and_order_of_their_calls_and_a_last_one_is_dropped():
     other = CALL | {"id": "b", "function": {"name": "g", "arguments": "{}"}}
     results = [{"role": "tool", "tool_call_id": each, "content": each} for each in "ba"]
     calling = {"role": "assistant", "content": None, "tool_calls": [CALL, other], "thinking": "Hm."}
     first, *later = read({"messages": [USER, calling, *results, calling, results[1]]}).completion
-    assert [turn.get("name") for turn in later] == ["g", "f", None]
+    assert [(turn.get("name"), turn["content"]) for turn in later] == [("f", "a"), ("g", "b"), (None, "")]
     assert first["reasoning_content"] == "Hm." and first["tool_calls"][0]["function"]["arguments"] == {"x": 1}
 
 
@@ -144,6 +144,33 @@ def test_a_bad_row_is_refused_with_its_cause(columns, cause):
 def test_a_json_reply_is_trained_whole_whatever_its_keys_are(reply, column):
     for cell in (reply, json.dumps(reply)):
         assert read({"question": "Go.", column: cell}, grader="").completion[0]["content"] == json.dumps(reply)
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [["Oslo", "Rome"], [{"text": "Oslo", "type": "city"}], {"text": "Oslo", "label": "city"}, [{"value": "1"}], [], 4],
+)
+def test_json_as_the_content_of_a_reply_is_not_taken_for_its_parts(reply):
+    assert read({"messages": [USER, REPLY | {"content": reply}]}).completion[0]["content"] == json.dumps(reply)
+
+
+def test_a_call_never_loses_its_arguments():
+    assert arguments_of({"messages": [USER, REPLY | {"tool_calls": [{"name": "f", "args": {"x": 1}}]}]}) == {"x": 1}
+    with pytest.raises(ConfigError, match="'kwargs'"):
+        read({"messages": [USER, REPLY | {"tool_calls": [{"name": "f", "kwargs": {"x": 1}}]}]})
+
+
+def test_a_call_in_tags_is_a_call_where_tools_are_offered_although_no_result_follows():
+    system = {"role": "system", "content": "Use <tools>[f]</tools>"}
+    reply = REPLY | {"content": '<tool_call>\n{"name": "f", "arguments": {"x": 1}}\n</tool_call>\n'}
+    row = {"messages": [system, USER, reply], "tools": [{"name": "f"}]}
+    assert arguments_of(row) == {"x": 1} and "twice" in remarks_on(row)
+    assert read({"messages": [USER, reply]}).completion == [reply]
+
+
+def test_a_row_that_earned_nothing_is_named():
+    assert "reward of 0" in remarks_on({"messages": [USER, REPLY], "reward": 0})
+    assert not remarks_on({"messages": [USER, REPLY], "reward": 1})
 
 
 def test_only_a_graders_list_of_right_answers_is_cut_and_that_is_said():
@@ -206,7 +233,9 @@ def test_a_mark_holds_for_its_own_turn_alone(mark):
     ("reply", "remark"),
     [
         (REPLY | {"weight": 0.5}, "another weight"),
+        (REPLY | {"loss_scale": 1e-5}, "another weight"),
         (REPLY | {"rating": 1}, "'rating'"),
+        (REPLY | {"content": [{"text": "Hm.", "thought": True}, {"text": "4"}]}, "'thought'"),
         (REPLY | {"content": [{"type": "tool_use", "name": "f", "input": {}}, {"text": "4"}]}, "after a call"),
         (REPLY | {"content": [{"text": "5, no:", "train": False}, {"text": " 4"}]}, "only a part"),
         (
@@ -217,7 +246,7 @@ def test_a_mark_holds_for_its_own_turn_alone(mark):
 )
 def test_what_a_message_loses_is_named(reply, remark):
     row = {"messages": [USER, reply, USER, REPLY]}
-    assert remark in remarks_on(row) and len(read(row).completion) == (1 if "part" in remark else 3)
+    assert remark in remarks_on(row) and len(read(row).completion) == (1 if "only a part" in remark else 3)
 
 
 @pytest.mark.parametrize(
