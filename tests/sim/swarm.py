@@ -677,8 +677,8 @@ class Swarm:
                     learner=self._number_of[manifest.learner],
                     groups=tuple(whole.get(group, group.hex()) for group in manifest.group_ids),
                     at=manifest.published_at - self.world.clock.unix() + self.world.clock.monotonic(),
-                    age_mean=metrics["age_mean"],
-                    age_max=metrics["age_max"],
+                    age_mean=metrics.get("age_mean", 0.0),  # A warm start has no ages.
+                    age_max=metrics.get("age_max", 0.0),
                     on_chain=id in behind,
                     shares={self._number_of[peer]: num for peer, num in groups_by_learner(manifest).items()},
                     parts=tuple((self._number_of[part.member], part.checked) for part in manifest.parts),

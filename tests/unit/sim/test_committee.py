@@ -108,6 +108,26 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
     assert later and trace.groups.workers[false[0].hex()] not in later
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("more", [{}, {"num_learners": 2}], ids=["friends", "strangers"])
+def test_members_compute_with_the_warm_start_as_their_kl_reference(monkeypatch: pytest.MonkeyPatch, more: Any) -> None:
+    references = set()
+    compute = scripted_ports.LearnerScript._compute
+
+    def recording(trainer: scripted_ports.LearnerScript, *arguments: Any) -> None:
+        references.add(trainer._reference)
+        compute(trainer, *arguments)
+
+    monkeypatch.setattr(scripted_ports.LearnerScript, "_compute", recording)
+    learning = Learning(
+        max_in_flight=16, committee=4, members="any", batch_growth=1, num_demonstrations=4, has_kl_penalty=True
+    )
+    events = (Kill(2.0, 3), Restart(40.0, 3))  # This member misses the warm start.
+    trace = run(Scenario(4, 110.0, 1, events=events, pace=PACE, learning=learning, **more))
+    assert broken(trace) == () and learners(trace) == {0, 1, 2, 3}
+    assert len(references) == 1 and b"" not in references
+
+
 def test_the_next_leader_of_a_single_learner_has_a_recent_optimiser() -> None:
     learning = Learning(groups_per_step=2, max_in_flight=8, committee=1)
     scenario = Scenario(2, 35.0, 1, events=(Kill(27.0, LEADER),), learning=learning)
