@@ -111,6 +111,8 @@ def _turns(item: Any, where: str, remarks: list[str]) -> Iterator[Turn]:
     parts = [{"text": each} if isinstance(each, str) else each for each in _as_list(content)]
     if not role or not all(isinstance(part, dict) for part in parts):
         raise _no_message(where)
+    thought_parts = thoughts[0] if thoughts and _are_texts(thoughts[0]) else []  # axolotl marks those too.
+    thoughts = [_result_text(thought_parts)] if thought_parts else thoughts
     found: dict[str, list[Any]] = {"text": [], THOUGHT: thoughts, _CALL: calls, "tool": []}
     num_beside = len(calls)
     for part in parts:
@@ -133,7 +135,7 @@ def _turns(item: Any, where: str, remarks: list[str]) -> Iterator[Turn]:
     if turn["role"] != "assistant":
         if any(_weight(each) for each in (message, *parts)):
             remarks.append("mark a message for training that is not the assistant's, and only replies are trained")
-    elif not _is_trained(message, parts, turn["content"], remarks):
+    elif not _is_trained(message, [*thought_parts, *parts], turn["content"], remarks):
         turn[UNTRAINED] = True
     if turn["role"] == "assistant" and thoughts:
         turn[THOUGHT] = "\n\n".join(map(as_text, thoughts))

@@ -95,6 +95,12 @@ def test_a_thought_may_have_its_own_column():
     assert read(row).completion == [REPLY | {"reasoning_content": "Hm."}]
 
 
+def test_a_thought_may_consist_of_parts():
+    thought = [{"type": "text", "text": text, "train": True} for text in ("Two", " twos.")]
+    row = {"messages": [USER, REPLY | {"reasoning_content": thought}]}
+    assert read(row).completion == [REPLY | {"reasoning_content": "Two twos."}]
+
+
 def test_results_get_the_names_and_order_of_their_calls_and_a_last_one_is_dropped():
     other = CALL | {"id": "b", "function": {"name": "g", "arguments": "{}"}}
     results = [{"role": "tool", "tool_call_id": each, "content": each} for each in "ba"]
@@ -233,6 +239,7 @@ def test_a_mark_holds_for_its_own_turn_alone(mark):
     ("reply", "remark"),
     [
         (REPLY | {"weight": 0.5}, "another weight"),
+        (REPLY | {"reasoning_content": [{"type": "text", "text": "5?", "train": False}]}, "only a part"),
         (REPLY | {"loss_scale": 1e-5}, "another weight"),
         (REPLY | {"rating": 1}, "'rating'"),
         (REPLY | {"content": [{"text": "Hm.", "thought": True}, {"text": "4"}]}, "'thought'"),
