@@ -35,7 +35,7 @@ class Imitation(msgspec.Struct, frozen=True, kw_only=True):
 class TriedWarmStart:
     def __init__(self, home: Home, recipe: Recipe, episodes: Sequence[Episode]) -> None:
         inputs = (
-            (__version__, recipe.model.hash, recipe.start.hash, recipe.attempt),
+            (__version__, recipe.model.hash, recipe.model.files, recipe.start.hash, recipe.attempt),
             (lora_of(recipe), recipe.learner.compute, schedule(recipe, len(episodes))),
             episodes,
         )

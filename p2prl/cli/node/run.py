@@ -114,6 +114,10 @@ def run(
         setup = set_up(home, recipe or "", overrides, may_ask=not yes, is_confirmed=yes, ipfs=ipfs)
     if not setup.recipe.is_outdated:
         offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
+    if setup.recipe.warm_start.hash:
+        from p2prl.operations.inputs.renewal import warn_of_edited_demonstrations
+
+        warn_of_edited_demonstrations(home, setup.recipe, Terminal())
     _settle_reward_code(home, setup, recipe or "", trust_code)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < NUM_FILES:  # a negative limit means unlimited

@@ -247,6 +247,8 @@ def _rollout_use(stores: Stores, shares: Shares) -> str:
     outcomes = stores.groups.outbox.outcomes
     if stores.groups.outbox.is_on_duty is False and not stores.groups.outbox.num_waiting():
         return "used" if "gradients" in _teamwork(stores).work_of(context.me) else ""
+    if 0 < context.recipe.warm_start_step == stores.versions.head.step:  # It lists a batch, and learns nothing from it.
+        return "pending"
     # The outcomes begin anew at each start, whereas the last versions still name their workers.
     return "used" if outcomes.num_trained or outcomes.num_screened_out or shares.of(context.me) else "pending"
 

@@ -6,12 +6,15 @@ import pytest
 from transformers import AutoTokenizer
 
 from p2prl import recipe as recipes
+from p2prl.learner.tried_warm_starts import TriedWarmStart
 from p2prl.models.state import state_hash
 from p2prl.node.startup.inheritance import inherit
 from p2prl.runtime.paths import Home
+from p2prl.step_records import Episode
 from tests import tiny_model
 from tests.unit.cli.homes import add_versions
 from tests.unit.cli.test_demonstrations import SOLVED, continued, files, found_from_file, new, sums, trained, write  # noqa: F401
+from tests.unit.cli.test_founders_changes import run
 
 pytestmark = pytest.mark.slow
 PENALTY = ("--set", "objective.kl_base=0.04")
@@ -49,6 +52,20 @@ def test_a_corrected_file_is_read_again_only_for_a_new_warm_start():
     assert "\u27e6222" in new("copy", "--from", "mine.toml")[1]
     recipe, said = continued("--version", "0")
     assert recipe.warm_start.hash != parent.warm_start.hash and "\u27e6222" in said
+
+
+def test_a_run_says_that_it_lacks_a_correction(monkeypatch):
+    new("mine", *SOLVED)
+    write("solved.jsonl", sums(10, 12, "completion"))
+    monkeypatch.setattr("p2prl.cli.node.run._Runner.run", lambda *_: None)
+    assert "solved.jsonl has changed" in run("run", "mine.toml", "--set", "swarm.host=127.0.0.1")
+
+
+def test_a_tried_warm_start_is_not_that_of_the_same_weights_with_another_config():
+    recipe, _ = new("mine", *SOLVED)
+    other = recipe.model_copy(update={"model": recipe.model.model_copy(update={"files": "1" * 64})})
+    tried = (TriedWarmStart(Home.locate("home"), each, [Episode((1,), ((2,),))]) for each in (recipe, other))
+    assert len({each.weights for each in tried}) == 2
 
 
 def test_replies_from_a_column_follow_the_corrected_data():

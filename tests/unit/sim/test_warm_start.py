@@ -123,6 +123,15 @@ def test_a_recovery_never_goes_back_behind_it():
         play(scenario(1, pace=PACE, num_demonstrations=10, eval_prompts=2, eval_every=4, collapses=(3,)), program)
 
 
+def test_a_workers_groups_count_as_used_only_after_it():
+    async def program(swarm):
+        await reach(swarm, 1)
+        assert not await swarm.until(lambda: swarm.lives[0].status().given.use == "used", 1.0)
+        assert await swarm.until(lambda: swarm.lives[0].status().given.use == "used", 60)
+
+    run(program, 1)
+
+
 @pytest.mark.parametrize("values", [{}, {"num_learners": 3}], ids=["friends", "public"])
 def test_a_learner_that_missed_it_fetches_the_reference_of_the_kl_penalty(values):
     async def program(swarm):
