@@ -57,6 +57,7 @@ class AuditQueue:
         self._spent_until = {True: -math.inf, False: -math.inf}  # The key is True for the budget of cheap audits.
         self._failed_until = -math.inf  # A failed audit is paid for until then. Passed ones are no cause for a warning.
         self._due: set[Hash] = set()  # These groups were taken out of a batch before their audit.
+        self._repeated: set[Hash] = set()  # These of them are due a second time.
         # These groups wait for a budget. The value says whether their audit is cheap.
         self._postponed: dict[Hash, bool] = {}
         self._awaiting_weights: dict[Hash, tuple[Version, ...]] = {}
@@ -120,10 +121,12 @@ class AuditQueue:
         """Record an audit's results and charge its time. Return the groups of the batch that can still be trained on."""
         budgeted = [self._is_budgeted(group) for group in audit.groups]
         for group, group_id, evidence in zip(audit.groups, audit.group_ids, reply.evidence, strict=True):
-            self._forget(group_id)
             is_exact = set(reply.missing).isdisjoint(group.versions)
-            if not is_exact and all(map(self._versions.has_state, group.versions)):
+            may_repeat = not is_exact and group_id not in self._repeated  # A damaged file would stay unreadable.
+            self._forget(group_id)
+            if may_repeat and all(map(self._versions.has_state, group.versions)):
                 self._due.add(group_id)  # Its own weights have arrived during the audit, so the next one is exact.
+                self._repeated.add(group_id)
             else:
                 self._verdicts.audited(group.worker, group_id, evidence, is_exact)
         still_waiting = set(self._waiting([*batch, *audit.group_ids]))
@@ -260,6 +263,7 @@ class AuditQueue:
 
     def _forget(self, group_id: Hash) -> None:
         self._due.discard(group_id)
+        self._repeated.discard(group_id)
         self._unrebuildable.pop(group_id, None)
         self._postponed.pop(group_id, None)
         self._awaiting_weights.pop(group_id, None)

@@ -249,8 +249,7 @@ class LearnerLoop:
         self._leadership.set_candidate(True)
 
     async def _step_when_full(self) -> None:
-        if not self._context.generates:
-            await self._recovery.examine()
+        await self._recovery.examine_without_engine()
         choice = await self._batches.choose()
         equal_rewards = self._exploring.narrow(self._trainer.equal_rewards)
         selection = self._batches.screen(choice.batch, self.audit_queue.is_due, equal_rewards)

@@ -55,5 +55,5 @@ def next_rate(learner: LearnerSection, stated: float, evidence: Evidence, num_st
     if rate:
         factor = (suggested / rate) ** (1 / min(max(num_steps, 0) + 1, MEMORY_STEPS))
         rate *= min(max(factor, 1 / MAX_FALL), MAX_RISE)
-    rate = min(rate or min(suggested, FIRST_RATE), ceiling)
+    rate = min(rate or min(max(suggested, learner.cautious_rate), FIRST_RATE), ceiling)
     return AutomaticRate(rate, min(rate, MAX_EXCESS * suggested))

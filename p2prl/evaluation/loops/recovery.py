@@ -1,8 +1,8 @@
 """Lets the leader undo a collapse of the held-out score, by publishing the best weights again as the next version.
 
 The published scores only raise a suspicion. The leader's own engine then scores the best version and the head, one right
-after the other. So neither a member's false scores nor a change in the judge can cause a recovery. A leader without an
-engine waits for more scores instead, and requires that the rewards of its own batches have fallen too.
+after the other. So neither a member's false scores nor a change in the judge can cause a recovery. A leader without a
+working engine waits for more scores instead, and requires that the rewards of its own batches have fallen too.
 
 In a public swarm, the leader undoes only the run's first collapse if other learners could stop it for a further one.
 
@@ -22,11 +22,12 @@ from p2prl.evaluation import collapse
 from p2prl.evaluation.best import find_best, find_kept
 from p2prl.evaluation.curves.curve_table import Source
 from p2prl.evaluation.loops.cross_check import MIN_VALIDATORS
+from p2prl.evaluation.ranking import sign_of
 from p2prl.evaluation.results import Score
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.peers.store import Peers
 from p2prl.records import Hash, Version
-from p2prl.step_records import AUTOMATIC_RATE, RESTORED_STEP, DeltaBase
+from p2prl.step_records import AUTOMATIC_RATE, FUNCTION_REWARD, RESTORED_STEP, DeltaBase
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 from p2prl.versions.weight_files import why_state_invalid
@@ -69,10 +70,24 @@ class CollapseRecovery:
         self._confirmed: Target | None = None
         self._next_check_step = 0
         self._pause = 1
+        self._engine_step: int | None = None  # The engine was last ready to score under this head.
+        self._is_scoring = False
         self.lacks_best = False  # Whether this node should fetch the best version, to undo a collapse.
 
-    async def examine(self, score: Scorer | None = None) -> None:
+    async def examine(self, score: Scorer) -> None:
         """Look at any new evaluation, and check a collapse with the engine's `score`. Only the leader calls this."""
+        await self._examine(score)
+        self._engine_step = self._versions.head.step
+
+    async def examine_without_engine(self) -> None:
+        """Do so if this node has no engine, or if that has failed for several evaluations."""
+        step = self._versions.head.step
+        self._engine_step = step if self._engine_step is None else self._engine_step
+        is_silent = step - self._engine_step > UNSCORED_EVALUATIONS * self._context.recipe.eval.every
+        if not self._context.generates or (is_silent and not self._is_scoring):
+            await self._examine(None)
+
+    async def _examine(self, score: Scorer | None) -> None:
         recipe = self._context.recipe
         store = self._store
         if not recipe.undoes_collapses or store.history is self._examined:
@@ -81,6 +96,7 @@ class CollapseRecovery:
         try:
             target = self._suspicion(UNSCORED_EVALUATIONS if score is None else collapse.NUM_EVALUATIONS)
             if target and score:
+                self._is_scoring = True
                 await self._check(target, score)
             elif target and self._training_shows(target):
                 await self._provide(target.version)
@@ -88,6 +104,8 @@ class CollapseRecovery:
                 self._context.log.info("the score has collapsed", best_step=target.version.step)
         except (P2prlError, OSError) as error:
             self._context.log.warning("a collapse of the score can't be checked", why=str(error)[:200])
+        finally:
+            self._is_scoring = False
 
     def _suspicion(self, num_evaluations: int) -> Target | None:
         recipe = self._context.recipe
@@ -122,23 +140,27 @@ class CollapseRecovery:
         return Target(best, values[best.step], versions.head_id) if is_due and may_restore else None
 
     def _is_left_to_validators(self) -> bool:
-        online = set(self._context.rosters.learners()) & self._peers.infos().keys() - {self._context.me}
-        return bool(self._versions.recoveries_so_far.last_step) and len(online) >= MIN_VALIDATORS
+        infos = self._peers.infos()
+        others = set(self._context.rosters.learners()) & infos.keys() - {self._context.me}
+        num_validators = sum(infos[peer].role == "full" for peer in others)
+        return bool(self._versions.recoveries_so_far.last_step) and num_validators >= MIN_VALIDATORS
 
     def _training_shows(self, target: Target) -> bool:
         """Whether the latest batches, which this node has scored itself, have lost half as much as the published scores."""
-        scores = self._store.history.reliable()
-        best = scores[target.version.step].reward
-        loss = best - self._latest_scores(after=target.version.step)[-1].reward
-        before = max([best, *self._training_reward(until=target.version.step)])
-        return any(reward < before - loss / 2 for reward in self._training_reward(until=self._versions.head.step))
+        newest = self._latest_scores(after=target.version.step)[-1]
+        loss = target.score - collapse.deciding_value(self._context.recipe, newest)
+        before = self._training_value(until=target.version.step)
+        after = self._training_value(until=self._versions.head.step)
+        return after is not None and after < (target.score if before is None else before) - loss / 2
 
-    def _training_reward(self, until: int) -> list[float]:
-        """Return the mean reward of the steps between two evaluations, or nothing if none is known."""
-        first = max(until - self._context.recipe.eval.every, self._context.recipe.warm_start_step) + 1
+    def _training_value(self, until: int) -> float | None:
+        """Return the deciding reward in the steps between two evaluations, so that higher is better."""
+        recipe = self._context.recipe
+        name = FUNCTION_REWARD + recipe.eval.best_by if recipe.eval.best_by else "reward"
+        first = max(until - recipe.eval.every, recipe.warm_start_step) + 1
         rows = (row.record.metrics for row in self._store.table.between(first, until))
-        rewards = [metrics["reward"] for metrics in rows if "reward" in metrics]
-        return [fmean(rewards)] if rewards else []
+        rewards = [metrics[name] for metrics in rows if name in metrics]
+        return sign_of(recipe, recipe.eval.best_by) * fmean(rewards) if rewards else None
 
     def _first_score(self) -> Score:
         """The gain of a warm start is no part of what a collapse can lose, and no recovery undoes it."""
@@ -184,6 +206,7 @@ class CollapseRecovery:
         """Drop a confirmation, which holds only while this node leads."""
         self._confirmed = None
         self._examined = None
+        self._engine_step = None
         self.lacks_best = False
 
     @contextlib.asynccontextmanager

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from p2prl.config import NodeSection
 from p2prl.evaluation.best import find_best, find_kept
 from p2prl.evaluation.loops.evaluator import Evaluator
+from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.step_records import RESTORED_STEP
 from tests.sim import best_versions, scores
 from tests.sim.long_run_limits import MAX_AGE
@@ -100,9 +101,10 @@ def test_a_collapse_from_a_low_score_is_confirmed_on_more_prompts():
     run(program, 1, Low(), collapses=(5,))
 
 
-@pytest.mark.parametrize("is_true", [True, False])
-def test_a_leader_without_an_engine_undoes_a_collapse_that_its_own_batches_show(monkeypatch, is_true):
-    roles = {"node 0": "learner", "node 1": "rollout"}
+@pytest.mark.parametrize(("role", "is_true"), [("learner", True), ("learner", False), ("full", True)])
+def test_a_leader_without_a_working_engine_undoes_a_collapse_that_its_own_batches_show(monkeypatch, role, is_true):
+    roles = {"node 0": role, "node 1": "rollout"}
+    monkeypatch.setattr(CollapseRecovery, "examine", mock.AsyncMock())  # The rollout loop never gets this far.
     monkeypatch.setattr("tests.sim.life.NodeSection", lambda name: NodeSection(name=name, role=roles[name]))
     if is_true:
         monkeypatch.setattr("tests.sim.scripted_engine.quality", lambda step: 0.6 if step < 21 else 0.05)

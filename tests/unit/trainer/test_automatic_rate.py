@@ -67,6 +67,7 @@ def test_one_batch_moves_the_rate_by_a_bounded_factor(num_steps):
     low, high = (next_rate(AUTOMATIC, 1e-4, suggesting(rate), num_steps) for rate in (1e-30, 1e30))
     assert (low.stated, high.stated) == pytest.approx((1e-4 / MAX_FALL, 1e-4 * MAX_RISE))
     assert next_rate(AUTOMATIC, 0.0, suggesting(1e30), num_steps).applied == FIRST_RATE
+    assert next_rate(AUTOMATIC, 0.0, suggesting(1e-30), num_steps).stated == AUTOMATIC.cautious_rate
 
 
 @pytest.mark.parametrize("stated", [math.nan, math.inf, -1.0, 1e9])

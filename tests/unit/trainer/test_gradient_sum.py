@@ -78,6 +78,7 @@ def test_lone_steps_are_identical_and_a_shared_one_differs_only_by_quantisation(
 @pytest.mark.parametrize(("name", "share", "error"), [("addition-lora", 1.0, 0.1), ("addition", 0.01, 0.35)])
 def test_compressed_gradients_suggest_about_the_rate_of_a_lone_step(tmp_path, monkeypatch, name, share, error):
     monkeypatch.setattr("p2prl.trainer.automatic_rate.NOISE_SHARE", 1e-3)  # No bound is reached.
+    monkeypatch.setattr("p2prl.recipe.sections.CAUTIOUS_RATES", {"full": 0.0, "lora": 0.0})
     lone, leader, member = (trainer_of(tmp_path, name, part_share=share) for _ in range(3))
     step = make_step(lone._policy, 12, 0)
     ids = step.group_ids
