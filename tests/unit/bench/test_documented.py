@@ -103,6 +103,11 @@ TIMED = "--raw speed-up.jsonl --target 0.5 --arms "
         ("word-problems", TIMED + "alone,3:up_mbit=20:latency_s=0.05", "2.6 times as fast"),
         ("word-problems-grpo", FINAL + "alone:learner.learning_rate=2e-4", "end 0.540 (0.485 to 0.560)"),
         ("word-problems-grpo", TIMED + "alone:learner.learning_rate=2e-4", "groups: 240, 216, 400"),
+        (
+            "scan",
+            "--raw step-size.jsonl --target 1 --arms alone",
+            "start 0.568 (0.560 to 0.630), end 0.660 (0.595 to 0.670)",
+        ),
     ],
 )
 def test_the_gains_on_word_problems_come_from_the_stored_runs(tmp_path, name, options, figure):
