@@ -26,7 +26,9 @@ from p2prl.versions.store import is_milestone
 from p2prl.versions.sync.follower import MAX_WHOLE
 from p2prl.versions.transfer.partial import content_path
 
-METRICS = [*STEP_METRICS.values(), *(f"further_metric_{number}" for number in range(60 - len(STEP_METRICS)))]
+# A score is repeated unchanged by the versions that follow it, so none of its metrics may be drawn for each step.
+OF_A_STEP = [name for name in STEP_METRICS.values() if not name.startswith("eval_")]
+METRICS = [*OF_A_STEP, *(f"further_metric_{number}" for number in range(60 - len(OF_A_STEP)))]
 NUM_GROUPS = 8
 SCORE_EVERY = 20
 STEP_S = 7.0

@@ -52,7 +52,7 @@ def test_the_commands_name_the_limits_and_refuse_what_no_worker_can_run(tmp_path
     said = p2prl(f"{new} --set sampling.max_new_tokens=1 --set sampling.group_size=4").output
     for fact in ("up to 5 turns", "knows no tools", "one seed", "a tool's list", "without its tools"):
         assert fact in said
-    assert "too few rows" not in said and 'needs = "0.9.0"' in Path("ladder.toml").read_text()
+    assert "too few rows" not in said and 'needs = "0.10.0"' in Path("ladder.toml").read_text()
 
     said = p2prl("generate ladder.toml --trust-code --count 1 --engine transformers").output
     assert "ended by sampling.max_new_tokens" in " ".join(said.split())

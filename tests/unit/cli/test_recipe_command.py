@@ -90,7 +90,7 @@ def test_new_fills_in_names_versions_and_hashes(tmp_path: Path) -> None:
         "reasoning-gym==0.1.25",
     )
     assert made.environment.params == {"revision": 2, "max_words": 5}
-    assert (made.learner.max_age, made.learner.learning_rate) == (4, 1.2e-3)
+    assert (made.learner.max_age, made.learner.learning_rate) == (4, "auto")
     assert made.swarm_id.hex() in result.output
     assert p2prl(tmp_path, "new", "mine", "--out", str(path)).exit_code == 2
 
@@ -191,16 +191,14 @@ def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
     assert recipe.load(path).learner == recipe.find("addition")[0].learner.model_copy(update=adamw)
 
 
-@pytest.mark.parametrize(
-    ("given", "rate"), [("eval.every=9", 4e-4), ("objective.name=grpo", 4e-4), ("learner.training=lora", 2e-3)]
-)
-def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path, given: str, rate: float) -> None:
+@pytest.mark.parametrize("given", ["eval.every=9", "objective.name=grpo", "learner.training=lora"])
+def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path, given: str) -> None:
     for number, origin in enumerate(("addition", str(made_from(tmp_path, "addition")))):
         path, model = tmp_path / f"other-{number}.toml", f"folder:{TASKS / 'two-largest'}"
         result = p2prl(tmp_path, "new", "other", "--from", origin, "--model", model, "--set", given, "--out", str(path))
         assert result.exit_code == 0, result.output
         learner = recipe.load(path).learner
-        assert (learner.optimiser, learner.learning_rate) == ("adamw", rate * (learner.groups_per_step / 8) ** 0.5)
+        assert (learner.optimiser, learner.learning_rate) == ("adamw", "auto")
 
 
 @pytest.mark.parametrize("origin", ["gepo-as-published", "addition-lora"])

@@ -125,7 +125,7 @@ async def make_loop(
     environment, swarm = ScriptedEnvironment(Pace(judge_s=0.0), opened), cast("GroupExchange", Swarm())
     ports = cast("ChildPort", engine), environment
     evaluator = Evaluator(stores.context, stores.peers, stores.versions, stores.leadership, stores.evaluation)
-    recovery = CollapseRecovery(stores.context, stores.versions, None, stores.evaluation)
+    recovery = CollapseRecovery(stores.context, stores.peers, stores.versions, None, stores.evaluation)
     return RolloutLoop(
         stores.context,
         stores.versions,

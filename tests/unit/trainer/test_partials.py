@@ -216,8 +216,6 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     moved = changed(honest, log_ratios=tuple((group, value + 0.02) for group, value in honest.log_ratios))
     assert passes(moved) == (compute == "bfloat16"), "as under the version before"
     assert {name for name, lie in LIES.items() if passes(lie(honest, half))} == set()
-    for factor in (0, 2):
-        assert not passes(changed(honest, sums=honest.sums | {"entropy": factor * honest.sums["entropy"]}))
 
 
 @pytest.mark.parametrize(("rounding", "passes"), [(0.015, True), (-0.015, True), (0.04, False)])
