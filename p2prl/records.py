@@ -33,6 +33,7 @@ MAX_GROUP_BYTES = 8 * 2**20
 PROMPT_BYTES = 512 * 2**10  # size budget of a group without its completions: a prompt of 100,000 tokens
 COMPLETION_BYTES = 4096  # for a completion without its tokens
 TOKEN_BYTES = 13  # a token id, its log-prob, and its share of the segments
+MAX_IMAGES = 16  # in one prompt
 MAX_METRICS = 64  # of a score
 MAX_MANIFEST_METRICS = 128
 NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template
@@ -42,6 +43,7 @@ NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and w
 )  # fmt: skip
 EXACT_TEXT = "exact text"  # a tokenizer option, whose name no template variable can have: strings get no chat template
 END_TOKENS = "end tokens"  # likewise: special tokens that end a completion, beside the model's own
+IMAGES = "image settings"  # likewise: the recipe's `model.images`
 
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PeerId = Annotated[str, Meta(min_length=46, max_length=64, pattern=r"^[1-9A-HJ-NP-Za-km-z]+$")]
@@ -185,6 +187,23 @@ class Prompt(Wire, frozen=True):
     index: Count
     text: Annotated[str, Meta(max_length=2**18)]
     token_ids: Tokens
+    images: Annotated[tuple[Hash, ...], Meta(max_length=MAX_IMAGES)] = ()  # in the prompt's order
+
+
+class Pixels(msgspec.Struct, frozen=True):
+    """A decoded image. Made by the environment process, and never sent to a peer.
+
+    `hash` is the SHA-256 of the stored image, and `rgb` has three bytes for each pixel, row by row.
+    """
+
+    hash: Hash
+    width: Count
+    height: Count
+    rgb: bytes
+
+    def __post_init__(self) -> None:
+        if not 0 < len(self.rgb) == 3 * self.width * self.height:
+            raise ValueError("the pixels don't fit the image's size")
 
 
 class Trajectory(Wire, frozen=True):

@@ -45,6 +45,7 @@ class Episode(msgspec.Struct, frozen=True, array_like=True):
 
     prompt_ids: tuple[int, ...]
     parts: tuple[tuple[int, ...], ...]
+    images: tuple[bytes, ...] = ()  # the hashes of the prompt's images
 
 
 def functions_in(bits: float, functions: Sequence[str]) -> frozenset[str]:

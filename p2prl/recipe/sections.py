@@ -9,7 +9,7 @@ A key that is meant to improve learning says "Experimental." until a benchmark s
 """
 
 import re
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     BeforeValidator,
@@ -23,7 +23,15 @@ from pydantic import (
 
 from p2prl.recipe.trl_settings import ADVICE
 from p2prl.recipe.values import Params
-from p2prl.records import END_TOKENS, EXACT_TEXT, MAX_COMMITTEE, MAX_REWARD_FUNCTIONS, NO_TEMPLATE_OPTIONS, Sampling
+from p2prl.records import (
+    END_TOKENS,
+    EXACT_TEXT,
+    IMAGES,
+    MAX_COMMITTEE,
+    MAX_REWARD_FUNCTIONS,
+    NO_TEMPLATE_OPTIONS,
+    Sampling,
+)
 from p2prl.runtime.identity import is_peer_id
 from p2prl.runtime.toml_model import Section
 
@@ -49,6 +57,17 @@ PinnedModel = Annotated[str, Field(max_length=256, pattern=r"^[\w.-]+/[\w.-]+@([
 Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 
 
+class ImagesSection(Section):
+    """How the model reads images. `recipe new` writes this for data that has some."""
+
+    max_pixels: Annotated[int, Field(ge=0, le=4096**2)] = 0
+    """Larger images are scaled down to this many pixels before they are stored. 0: the prompts have no images."""
+    processor: Params = {}
+    """The settings in the model's processor_config.json that decide on an image's tokens."""
+    image_processor: Params = {}
+    """The settings of the model's preprocessor_config.json, like `do_image_splitting`."""
+
+
 class ModelSection(Section):
     source: Annotated[str, Field(max_length=256)]
     """The base model: `hf:OWNER/NAME@COMMIT`, `gguf:PACKAGE==VERSION`, `folder:NAME@HASH` or `builtin:addition`. With
@@ -67,6 +86,12 @@ class ModelSection(Section):
     end_tokens: Annotated[tuple[Name, ...], Field(max_length=8)] = ()
     """Special tokens that end a completion, beside the model's own. `recipe new` copies them from `sampling.stop`, which
     sees only plain text."""
+    images: ImagesSection = ImagesSection()
+
+    @property
+    def image_settings(self) -> dict[str, Any]:
+        """`images` as plain values; empty if the prompts have no images."""
+        return self.images.model_dump() if self.images.max_pixels else {}
 
     @property
     def short_name(self) -> str:
@@ -80,6 +105,7 @@ class ModelSection(Section):
             "chat_template": self.chat_template,
             EXACT_TEXT: self.text_prompts == "exact",
             END_TOKENS: list(self.end_tokens),
+            IMAGES: self.image_settings,
         }
         return self.template_options | {name: value for name, value in own.items() if value}
 

@@ -16,6 +16,8 @@ from typing import Any
 from p2prl.errors import ConfigError
 from p2prl.models.chat.thoughts import ThoughtMarks
 from p2prl.models.chat.tool_messages import as_plain_chat, split_tools, uses_tools
+from p2prl.models.images.marks import marks_in, with_parts
+from p2prl.models.images.processor import ImageTokens
 from p2prl.records import NO_TEMPLATE_OPTIONS
 
 Message = Mapping[str, str]  # {"role": ..., "content": ...}
@@ -38,8 +40,9 @@ _RESTORE_MESSAGES = (
 class ChatTemplate:
     """The template of a transformers tokenizer that has one, with a recipe's options."""
 
-    def __init__(self, tokenizer: Any, options: TemplateOptions) -> None:
+    def __init__(self, tokenizer: Any, options: TemplateOptions, images: ImageTokens | None = None) -> None:
         self._tokenizer = tokenizer
+        self._images = images
         self.options = dict(options)
 
     @property
@@ -138,12 +141,12 @@ class ChatTemplate:
         is_begun = messages[-1]["role"] == "assistant"
         try:
             source = self._tokenizer.get_chat_template(tools=list(tools) or None)
-            chat = [dict(message) for message in messages]
+            chat = [with_parts(message) if self._images else dict(message) for message in messages]
             variables = self.options | ({"tools": list(tools)} if tools else {})
             if any(None in message.values() or message.keys() & _THOUGHT_KEYS for message in chat):
                 source = _RESTORE_MESSAGES + source
                 variables["p2prl_messages"] = chat
-            return self._tokenizer.apply_chat_template(
+            text = self._tokenizer.apply_chat_template(
                 chat,
                 add_generation_prompt=not is_begun,
                 continue_final_message=is_begun and not is_finished,
@@ -153,6 +156,10 @@ class ChatTemplate:
             )
         except (TemplateError, TypeError, ValueError) as error:
             raise TemplateRefused(str(error)[:300]) from None
+        if self._images is None:
+            return text
+        marks = [mark for message in messages for mark in marks_in(str(message.get("content")))]
+        return self._images.expand(text, [(mark.width, mark.height) for mark in marks]) if marks else text
 
 
 class TemplateRefused(ConfigError):

@@ -22,7 +22,8 @@ from p2prl.models.chat.chat_template import (
     as_text,
 )
 from p2prl.models.chat.thoughts import ThoughtMarks
-from p2prl.records import END_TOKENS, EXACT_TEXT
+from p2prl.models.images.processor import ImageTokens
+from p2prl.records import END_TOKENS, EXACT_TEXT, IMAGES
 
 # These two texts are hashed to identify the encoding rules, so their wording can't change.
 _RULE = "p2prl chat prompt 1: one user message, then the generation prompt"
@@ -85,7 +86,14 @@ class FolderTokenizer:
         self.keeps_text = variables.pop(EXACT_TEXT, False)
         more_ends = self.special_ids(variables.pop(END_TOKENS, ())).values()
         self._tokenizer.chat_template = variables.pop("chat_template", self._tokenizer.chat_template)
-        self.template = ChatTemplate(self._tokenizer, variables) if self._tokenizer.chat_template else None
+        settings = variables.pop(IMAGES, None)
+        self.images = ImageTokens(folder, self._tokenizer, settings) if settings else None
+        self.template = ChatTemplate(self._tokenizer, variables, self.images) if self._tokenizer.chat_template else None
+        if self.images and (self.template is None or self.keeps_text):
+            raise ConfigError(
+                "prompts with images need a chat template, which says where they go; use a model that has one, "
+                'with model.text_prompts = "message"'
+            )
         self.response_template: dict[str, Any] | None = getattr(self._tokenizer, "response_template", None)
         if SERVED_MARK in str(self.response_template):
             self.response_template = None
