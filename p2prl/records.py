@@ -34,6 +34,7 @@ PROMPT_BYTES = 512 * 2**10  # size budget of a group without its completions: a 
 COMPLETION_BYTES = 4096  # for a completion without its tokens
 TOKEN_BYTES = 13  # a token id, its log-prob, and its share of the segments
 MAX_IMAGES = 16  # in one prompt
+MAX_STORED_PIXELS = 4096**2  # of one image
 MAX_METRICS = 64  # of a score
 MAX_MANIFEST_METRICS = 128
 NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template

@@ -1,5 +1,6 @@
 """Builds a recipe from a model's name, rows and reward functions."""
 
+import io
 import json
 import os
 import re
@@ -7,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -67,6 +69,7 @@ def make_recipe(
         base_model: the model of an adapter. By default the one that the adapter names.
         chat_template: a Jinja template or its file, in place of the model's own.
         train: rows with a prompt, such as a `datasets.Dataset` or a list of dicts; or what `recipe new --data` takes.
+            Images may be Pillow's, bytes or paths.
         test: rows that are never trained on. By default the data's own test split, or a tenth.
         demonstrations: rows with a prompt and a completion, or with messages, as TRL's `SFTTrainer` takes them; a file; or
             `column:NAME` of `train`. Version 1 is then a supervised warm start on them.
@@ -114,6 +117,7 @@ def make_recipe(
             name=name,
             path=staged / path.name,
             replaces=path,
+            script_folder=staged,
             model=_model_source(model),
             base_model=None if base_model is None else _model_source(base_model),
             chat_template=None if chat_template is None else os.fspath(chat_template),
@@ -122,7 +126,7 @@ def make_recipe(
             test="" if test is None else _data_file(test, staged / "test.jsonl", drops_images),
             demonstrations=None
             if demonstrations is None
-            else _data_file(demonstrations, staged / "demonstrations.jsonl"),
+            else _data_file(demonstrations, staged / "demonstrations.jsonl", drops_images),
             system=system,
             reward=code.reward,
             tools=code.tools,
@@ -185,7 +189,7 @@ def _listed(functions: Any) -> list[Any]:
     return [functions] if callable(functions) else list(functions or ())
 
 
-def _data_file(data: Data, file: Path, drops_images: bool = False) -> str:
+def _data_file(data: Data, file: Path, drops_images: bool) -> str:
     """Return the name of the data; rows are written to `file` first."""
     if isinstance(data, str | os.PathLike):
         return os.fspath(data)
@@ -193,30 +197,51 @@ def _data_file(data: Data, file: Path, drops_images: bool = False) -> str:
         raise ConfigError(
             f"the data has the keys {', '.join(map(str, data))[:200]}; pass the rows of one split, or a list"
         )
-    table: Any = data
-    rows = table.to_dict("records") if hasattr(table, "iterrows") else data  # a pandas DataFrame iterates its columns
     with file.open("w", encoding="utf-8") as out:
-        for number, row in enumerate(rows):
+        for number, row in enumerate(_rows(data)):
             if not isinstance(row, Mapping):
                 raise ConfigError(
                     f'row {number} is a {type(row).__name__}; make each a dict, like {{"prompt": "2+2="}}'
                 )
             try:
-                out.write(json.dumps(dict(row), default=partial(_plain, drops_images=drops_images)) + "\n")
-            except (TypeError, ValueError) as error:
+                out.write(
+                    json.dumps(dict(row), default=partial(_plain, folder=None if drops_images else file.parent)) + "\n"
+                )
+            except (TypeError, ValueError, OSError) as error:
                 raise ConfigError(f"row {number} can't be written as JSON: {error}. Drop that column") from None
     return str(file)
 
 
-def _plain(value: Any, *, drops_images: bool) -> object:
-    """Convert the arrays, scalars and dates of numpy, torch and pandas."""
-    if images.is_binary(value):
-        if drops_images:
-            return None
-        raise ConfigError(
-            f"the data holds an image or other binary data. {images.REASON}. If the tasks can be solved without images, "
-            'leave them out with params={"images": "drop"}'
+def _rows(table: Any) -> Iterable[Any]:
+    if hasattr(table, "iterrows"):  # a pandas DataFrame iterates its columns
+        return table.to_dict("records")
+    if "Image(" in repr(getattr(table, "features", "")) and getattr(table, "format", {"type": ""})["type"] is None:
+        # A `Dataset` would decode its images in this process.
+        return (
+            row for batch in table.with_format("arrow", table.format["columns"]).iter(32) for row in batch.to_pylist()
         )
+    return table
+
+
+def _image_bytes(image: Any) -> bytes:
+    from PIL import ImageOps
+
+    file = io.BytesIO()
+    is_png = image.mode in ("1", "L", "LA", "I;16", "P", "RGB", "RGBA")
+    ImageOps.exif_transpose(image).save(file, "PNG" if is_png else "TIFF", compress_level=1)
+    return file.getvalue()
+
+
+def _plain(value: Any, *, folder: Path | None) -> object:
+    """Convert the arrays, scalars and dates of numpy, torch and pandas. Images are saved in `folder`, if there is one."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if (is_bytes := isinstance(value, bytes | bytearray)) or type(value).__module__.startswith("PIL."):
+        if folder is None:
+            return None
+        content = value if is_bytes else _image_bytes(value)
+        (folder / (name := sha256(content).hexdigest())).write_bytes(content)
+        return {images.SAVED: name}
     for method in ("tolist", "isoformat"):
         if hasattr(value, method):
             return getattr(value, method)()

@@ -158,10 +158,10 @@ def _no_message(where: str) -> ConfigError:
 
 
 def _part(part: Turn, where: str) -> tuple[str, Any]:
-    """Return the kind of a part of a message's content, and its value. Images would be one more kind."""
+    """Return the kind of a part of a message's content, and its value. `images.read_images` has made images text."""
     kind = _PARTS.get(name := str(part.get("type") or "text"))
     if kind is None:
-        what = "an image or other media" if _MEDIA.search(name) else f"a part of type {name!r}"
+        what = f"media of type {name!r}" if _MEDIA.search(name) else f"a part of type {name!r}"
         raise ConfigError(f"{where} holds {what}, which can't be trained on; remove that row")
     value = next((part[key] for key in (name, "text", "value", "content") if part.get(key) is not None), None)
     if kind == _CALL:

@@ -11,12 +11,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from p2prl.data import images
 from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SPLIT, TOOLS, WITHHELD, encode_row
 from p2prl.data.guesses import Guesses
 from p2prl.data.layout import Layout, recognise
 from p2prl.data.prompt_template import is_chat
 from p2prl.data.tables import folded
 from p2prl.errors import ConfigError
+from p2prl.models.images.marks import marks_in
 
 _OURS = (*OWN_COLUMNS, CHAT, TOOLS)
 _OF_MESSAGES = ("role", "from", "content", "value", "tool_calls", "tool_call_id", "function_call")
@@ -61,6 +63,7 @@ def shed(source: Path, target: Path, readers: Readers) -> set[str]:
             split = row.pop(SPLIT)
             kept = _parts(row, used | {"tools"} if TOOLS in row else used)
             kept |= {name: value for name, value in row.items() if name in _OURS or name.casefold() in named}
+            kept |= {name: row[name] for name in images.COLUMNS if name in row and _is_shown(row[name])}
             withheld = {name for name, value in row.items() if name not in kept or kept[name] != value}
             if not has_reference and kept.pop(REFERENCE, None) and "reference" not in kept:
                 withheld.add("reference")
@@ -69,6 +72,11 @@ def shed(source: Path, target: Path, readers: Readers) -> set[str]:
                 lost |= withheld
             output.write(encode_row(split, kept, keeps_order=True))
     return lost
+
+
+def _is_shown(cell: Any) -> bool:
+    """A row without an image keeps its empty cell, which a reward function may get."""
+    return not cell or bool(marks_in(str(cell)))
 
 
 def _layout(source: Path, readers: Readers) -> Layout:

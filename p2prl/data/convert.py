@@ -26,6 +26,7 @@ from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SPLIT, SYSTEM, TO
 from p2prl.data.chats import Turn, from_json, read_chat, read_tools, with_system_role
 from p2prl.data.demonstrations import task_of
 from p2prl.data.files import TEST, TRAIN, VALIDATION, DataFile, split_of
+from p2prl.data.gallery import Gallery
 from p2prl.data.guesses import Guess, Guesses
 from p2prl.data.layout import PROMPTS, first_column, known_columns, may_be_solution, recognise, unnested, with_derived
 from p2prl.data.numbers import is_number, only_number
@@ -44,6 +45,7 @@ from p2prl.data.references import ODD_SHARE, References
 from p2prl.data.split import HELD_OUT_SHARE, MIN_TEST_TASKS, held_out, more_to_hold_out, rank
 from p2prl.data.tables import Reading, folded
 from p2prl.errors import ConfigError
+from p2prl.models.images.marks import images_of
 
 PROGRESS_ROWS = 50_000
 MAX_COLUMNS = 200  # that are reported as unused, or added to rows that lack them
@@ -78,6 +80,7 @@ class ConvertOptions:
     code_words: frozenset[str] = frozenset()  # the columns that the reward code may name
     earlier: Path | None = None  # the canonical file of the run that is continued, which may be missing
     demonstrated: frozenset[str] = frozenset()  # The run's warm start has trained on these tasks; see `task_of`.
+    gallery: Gallery | None = None  # It takes the rows' images.
 
 
 @dataclass
@@ -165,6 +168,7 @@ class _Conversion:
             options.sheet,
             guesses,
             images=options.images,
+            gallery=options.gallery,
         )
         self._num_words = Counter[str]()  # by column, of the text that no prompt already has
         self._tells = Counter[str]()  # by column, the cells that state the reference less those that don't
@@ -180,6 +184,7 @@ class _Conversion:
         self._training_ranks: dict[bytes, int] = {}
         self._num_repeats = Counter[bytes]()  # so far, of the rows that are games
         self._lost_backslash = ""
+        self._has_images = False
         first = next((row for split, row in self._rows(files) if split in ("", TRAIN) or options.is_test_only), None)
         if first is None and options.is_test_only:
             raise ConfigError(f"{files[0].path.name} has no rows; name another test set")
@@ -301,7 +306,7 @@ class _Conversion:
         result.decimal_comma = result.grader == "number" and bool(self._answers.decimal_comma)
         if result.grader in ("f1", "json") or result.decimal_comma:
             result.revision = 3
-        ours = ("split", *OWN_COLUMNS, CHAT, TOOLS, *self._options.code_words)
+        ours = ("split", *OWN_COLUMNS, CHAT, TOOLS, *self._options.code_words, *images.COLUMNS * self._has_images)
         result.unused_columns = tuple(
             name for name in self._num_words if folded(name) not in self._used and name not in ours
         )
@@ -322,6 +327,7 @@ class _Conversion:
         messages = self._prompt(columns, row.where)
         self._add_tools(columns, row.where)
         text = _text_of(messages)
+        self._has_images = self._has_images or bool(images_of(messages))
         for name, value in self._cells(row.columns):
             if not is_empty(value) and len(self._num_words) < MAX_COLUMNS:
                 is_missed = isinstance(value, str) and value.strip() not in text
@@ -388,6 +394,9 @@ class _Conversion:
                 yield name, value
 
     def _prompt(self, columns: dict[str, Any], where: str) -> list[Turn]:
+        return images.with_images(self._chat(columns, where), columns, where)
+
+    def _chat(self, columns: dict[str, Any], where: str) -> list[Turn]:
         """Return the row's prompt. One that the template alone can't give is added to the columns."""
         template = self._layout.template
         name = next((name for name in fields(template) if is_chat(lookup(columns, name))), "")
@@ -434,7 +443,7 @@ class _Conversion:
             columns[TOOLS] = json.dumps(tools, ensure_ascii=False)
 
     def _add_example(self, messages: list[Message], columns: dict[str, Any], where: str) -> None:
-        if CHAT in columns or self._layout.has_assertions:
+        if CHAT in columns or self._layout.has_assertions or images_of(messages):
             raise ConfigError(f"--shots needs a plain question and answer, which {where} is not; leave it out")
         replies = columns.get(REFERENCE) if self._is_choice else self._answers.worked(Row(where, columns))
         if not replies:

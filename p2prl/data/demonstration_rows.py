@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from p2prl.data import images
 from p2prl.data.chats import THOUGHT, Turn, from_json, read_tools, role_of
 from p2prl.data.demonstration_turns import ROW, demonstration_of, first_reply, read_turns
 from p2prl.data.demonstrations import Demonstration
@@ -18,6 +19,7 @@ from p2prl.data.layout import ANSWERS, PROMPTS, SYSTEMS, Layout, first_column, r
 from p2prl.data.prompt_template import MISSING, as_text, fields, is_chat, is_empty, lookup, options_of, render
 from p2prl.data.tables import folded
 from p2prl.errors import ConfigError
+from p2prl.models.images.marks import images_of
 
 # Column names, in order of preference. A worked solution comes before a bare answer.
 REPLIES = ("completion", "response", "output", "chosen", "preferred_output")
@@ -26,7 +28,7 @@ CHATS = ("messages", "conversations", "conversation", "chosen_messages", "chosen
 THOUGHTS = (THOUGHT, "reasoning", "thinking", "thought", "rationale", "chain_of_thought", "cot", "complex_cot")
 LABELS = ("kto_tag", "label")
 _MEDIA = {"images": "<image>", "videos": "<video>", "audios": "<audio>"}  # columns, and their marks in a message
-_BOOKKEEPING = ("id", "split", "reward")
+_BOOKKEEPING = ("id", "split", "reward", "weight")
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,25 @@ class DemonstrationRow:
         used = {folded(name).partition(".")[0] for name in (*self._used, reference)}
         return [name for name, value in self._columns.items() if folded(name) not in used and not is_empty(value)]
 
+    def rejection(self, *, reads_label: bool = True) -> str:
+        """Why the row's own columns say that it must not be imitated, in words that follow "3 rows"; or ""."""
+        if reads_label and self.is_marked_bad:
+            return "are marked as bad by their label. If that is a class, rename its column"
+        for name in ("weight", "reward"):
+            if (value := self._number(name)) is not None and value <= 0:
+                return f"have a {name} of 0 or less. If that column means something else, rename it"
+        return ""
+
+    def _number(self, name: str) -> float | None:
+        """A column that the task shows or asks for says nothing about the row's worth."""
+        if name in (*Layout(self._task.template).shown, folded(self._task.answer), folded(self.reply_column)):
+            return None
+        value = lookup(self._columns, name)
+        try:
+            return float({"false": 0, "true": 1}.get(str(value).strip().lower(), value))
+        except (TypeError, ValueError, OverflowError):
+            return None
+
     @property
     def is_marked_bad(self) -> bool:
         """Whether a label rejects the reply, as in unpaired preferences. One that the reply states is the task's answer."""
@@ -95,17 +116,18 @@ class DemonstrationRow:
         if label := first_column(self._columns, LABELS):
             self._used.update([label] if as_text(lookup(self._columns, label)).lower() in ("true", "1") else [])
         prompt, completion = self._prompt_and_reply() if self.reply_column else self._whole_chat()
-        self._check_media([*prompt, *completion])
+        chat = images.with_images([*prompt, *completion], self._columns, ROW)
+        prompt, completion = chat[: len(prompt)], chat[len(prompt) :]
+        self._used.update(images.COLUMNS if images_of(chat) else ())
+        self._check_media(chat)
         self._add_thought(completion)
         system = self._take(SYSTEMS) if prompt[0]["role"] != "system" else None
         if not is_empty(system):
             prompt.insert(0, {"role": "system", "content": as_text(system)})
         if self._tools and prompt[0]["role"] == "system" and "<tools>" in prompt[0]["content"]:
             self.remarks.append("list tools in their system message and in a column, so the model may see them twice")
-        if isinstance(reward := lookup(self._columns, "reward"), int | float) and reward <= 0:
-            self.remarks.append(
-                "have a reward of 0 or less, and are trained like any other; remove those that are wrong"
-            )
+        if self._number("weight") not in (None, 1):
+            self.remarks.append("have another weight than 0 or 1, and are trained like any other")
         return demonstration_of(prompt, completion, self._tools, self.remarks)
 
     def read_reply(self, name: str, prompt: list[Turn], tools: list[Turn]) -> Demonstration:

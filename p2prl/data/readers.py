@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2prl.data.encoding import MAX_BYTES, check_expansion
-from p2prl.data.images import REASON, REMEDY, without_images
+from p2prl.data.images import REMEDY, is_binary, read_images, unseen
 from p2prl.data.prompt_template import is_chat
 from p2prl.data.sheets import sheet_rows
 from p2prl.data.tables import Reading, column_name, csv_rows, num_known
@@ -67,10 +67,10 @@ def read_rows(path: Path, reading: Reading) -> Iterator[Row]:
             if not isinstance(value, dict):
                 raise ConfigError(f'{where} is not an object with columns; write it like {{"question": "..."}}')
             _check_size(value, where)
-            cells = without_images(value, where, reading)
+            cells = read_images(value, where, reading, path.parent)
             if sum(len(cell) for cell in cells.values() if isinstance(cell, str)) > MAX_ROW_CHARACTERS:
                 raise _too_long(where)
-            columns = {column_name(name): _plain(cell, where) for name, cell in cells.items()}
+            columns = {column_name(name): _plain(cell, where, reading) for name, cell in cells.items()}
             if len(columns) < len(cells):
                 raise ConfigError(f"{where} has columns whose names differ only in case or spaces; rename one")
             if any(cell not in (None, "") for cell in columns.values()):
@@ -96,7 +96,7 @@ def _check_size(row: Columns, where: str) -> None:
         )
 
 
-def _plain(value: Any, where: str, depth: int = 0) -> Any:
+def _plain(value: Any, where: str, reading: Reading, depth: int = 0) -> Any:
     """Return the value as JSON can hold it. NaN, which pandas writes for an empty cell, becomes None."""
     if isinstance(value, str):
         return _LONE_SURROGATE.sub("?", value.replace("\r\n", "\n"))
@@ -106,12 +106,12 @@ def _plain(value: Any, where: str, depth: int = 0) -> Any:
         return value if math.isfinite(value) else None
     if depth > MAX_DEPTH:
         raise ConfigError(f"{where} is nested more than {MAX_DEPTH} deep; flatten it")
+    if is_binary(value):
+        raise ConfigError(f"{where} holds binary data, such as an image. {unseen(reading)}. {REMEDY}")
     if isinstance(value, dict):
-        return {str(key): _plain(inner, where, depth + 1) for key, inner in value.items()}
+        return {str(key): _plain(inner, where, reading, depth + 1) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(inner, where, depth + 1) for inner in value]
-    if isinstance(value, bytes):
-        raise ConfigError(f"{where} holds binary data, such as an image. {REASON}. {REMEDY}")
+        return [_plain(inner, where, reading, depth + 1) for inner in value]
     return str(value)  # dates and decimals
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2prl.data.encoding import open_text
+from p2prl.data.gallery import Gallery
 from p2prl.data.guesses import Guesses
 from p2prl.data.totals import mark_totals
 from p2prl.errors import ConfigError
@@ -44,6 +45,7 @@ class Reading:
     sheet: str = ""
     guesses: Guesses = field(default_factory=Guesses)
     images: str = "text"  # one of `images.MODES`, or "" to decide by the column
+    gallery: Gallery | None = None
 
     def open(self, path: Path) -> AbstractContextManager[TextIO]:
         remedy = "save it as UTF-8, or name its encoding, like --param encoding=cp1252 or encoding=utf-16"

@@ -34,7 +34,7 @@ from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.scorer import MAX_SLOW_COMPLETIONS, group_timeout_s, too_slow, zero_rewards
 from p2prl.environments.spec import recipe_spec
 from p2prl.recipe import Recipe, data_folders
-from p2prl.records import Group, Prompt
+from p2prl.records import Group, Hash, Pixels, Prompt
 from p2prl.runtime.children import Child, ChildDied
 from p2prl.runtime.paths import Home
 
@@ -116,6 +116,15 @@ class EnvironmentClient:
                 self._report(error)
                 prompts += (await self._request(indices=batch)).prompts
         return tuple(prompts)
+
+    async def pixels(self, hashes: Sequence[Hash]) -> tuple[Pixels, ...]:
+        """Decode the images of prompts or demonstrations."""
+        decoded = {digest: (await self._request(pixels=(digest,))).pixels[0] for digest in dict.fromkeys(hashes)}
+        return tuple(decoded[digest] for digest in hashes)
+
+    async def picture(self, name: str) -> bytes:
+        """Return the image whose hash begins with `name` as a PNG file."""
+        return (await self._request(pictures=(name,))).pictures[0]
 
     async def prompt_text(self, group: Group) -> str:
         if self._spec.only_decodes:

@@ -26,10 +26,12 @@ from p2prl.models.chat.tokenizer import FolderTokenizer, Tokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.chat.tool_messages import uses_tools
 from p2prl.models.chat.turns import CONTEXT_TOKENS, TurnEncoder, UnusableTurn, text_after
+from p2prl.models.images.marks import ImageMark, images_of, marks_in
 from p2prl.models.stop_strings import StopStrings
 from p2prl.step_records import Episode
 
 IS_TEST_PROMPT = "have a prompt of the test set"
+HAS_TEST_IMAGE = "have an image that only the test set has"
 MAX_INDEXED = 100_000  # training prompts, among which a demonstration's own row is looked for
 NUM_COMPARED = 16  # prompts of a generator, with which the demonstrations' are compared
 # An agent's prompt has a test task if it quotes that: anywhere, or for a shorter one between spaces.
@@ -96,6 +98,11 @@ class TaskIndex:
         rows = (self._read(member, range(HELD_OUT_FROM, HELD_OUT_FROM + size)) for member, size in sizes)
         return {task_of(messages) for _, messages in itertools.chain.from_iterable(rows)}
 
+    @cached_property
+    def test_images(self) -> set[ImageMark]:
+        tested, trained = ({*marks_in(" ".join(tasks))} for tasks in (self._test_rows, self.training.indices))
+        return tested - trained
+
     def held_out(self, evaluated: Sequence[int]) -> set[str]:
         """Return all test rows, and the `evaluated` prompts of generators. A task that is also trained on is not held out."""
         new = [index for index in evaluated if index not in self._generated]
@@ -138,6 +145,11 @@ class DemonstrationEncoder:
             if is_quoted or not held_out.isdisjoint((*tasks, *questions)):
                 yield EncodedDemonstration(fault=IS_TEST_PROMPT)
                 continue
+            if (marks := images_of((*given.prompt, *given.completion))) and not self._tasks.test_images.isdisjoint(
+                marks
+            ):
+                yield EncodedDemonstration(fault=HAS_TEST_IMAGE)
+                continue
             try:
                 episode, doubts = self._encode_most(given, rules, stops)
             except UnusableTurn as error:
@@ -176,6 +188,8 @@ class DemonstrationEncoder:
         self, demonstration: Demonstration, wording: str, rules: DemonstrationRules, stops: StopStrings
     ) -> tuple[Episode, list[str]]:
         """Return the episode, and how it differs from the row or from the workers' prompts."""
+        if images_of(demonstration.completion):
+            raise UnusableTurn("have an image after their first trained reply; give each image a row of its own")
         doubts: list[str] = []
         tools = _offered(demonstration.tools, json.loads(rules.tools_json))
         prompt_ids = self._prompt(demonstration.prompt, wording, tools, rules, doubts)
@@ -195,7 +209,8 @@ class DemonstrationEncoder:
         if len(parts[-1]) == rules.max_new_tokens + 1 and parts[-1][-1] in self._tokenizer.stop_ids:
             parts[-1].pop()  # Generation ends before the end token, as with a label of one token.
         self._check_lengths(len(prompt_ids), parts, rules)
-        return Episode(tuple(prompt_ids), tuple(map(tuple, parts))), doubts
+        images = tuple(mark.hash for mark in images_of(demonstration.prompt))
+        return Episode(tuple(prompt_ids), tuple(map(tuple, parts)), images), doubts
 
     def _has_chat_template(self, text: str) -> bool:
         return self._template is not None and self._template.is_applied_to(text)

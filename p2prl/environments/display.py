@@ -201,6 +201,11 @@ def cut_middle(text: str, max_characters: int) -> str:
     return text if left_out <= 0 else f"{text[:half]}\n[... {left_out} characters ...]\n{text[-half:]}"
 
 
+def fold_repeats(text: str) -> str:
+    """Shorten the hundreds of equal tokens that stand for an image."""
+    return re.sub(r"(<[^<>\s]{3,30}>|\[IMG\])\1{7,}", lambda run: f"{run[1]}*{len(run[0]) // len(run[1])}", text)
+
+
 def trajectories_of(completions: Sequence[Completion], result: ScoringResult) -> tuple[Trajectory, ...]:
     """Return the completions with their rewards; by function too, where reward code has scored them."""
     scored = list(zip(completions, result.rewards, result.details, strict=True))

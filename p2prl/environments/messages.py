@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from p2prl.environments.conversation import turn_lengths
-from p2prl.records import Completion, Group, Hash, Prompt
+from p2prl.records import Completion, Group, Hash, Pixels, Prompt
 from p2prl.step_records import Episode
 
 
@@ -85,6 +85,7 @@ class RewardInput(msgspec.Struct, frozen=True):
     num_rows: int | None = None  # that are trained on; None for a generator or a mixture
     is_padded: bool = True  # Reward functions get a smaller group filled up with copies.
     tools_json: str = "[]"  # the schemas that the row itself offers
+    images: tuple[Pixels, ...] = ()  # that the marks in the messages and columns name
 
 
 class Opening(msgspec.Struct, frozen=True):
@@ -170,6 +171,8 @@ class Request(msgspec.Struct, frozen=True):
     to_read: tuple[TurnToRead, ...] = ()
     to_encode: tuple[ToolResults, ...] = ()  # answered in `given`
     demonstrations: tuple[tuple[bytes, ...], DemonstrationRules] | None = None  # lines of their file
+    pixels: tuple[Hash, ...] = ()
+    pictures: tuple[str, ...] = ()  # names of images, to encode as PNG
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):
@@ -182,6 +185,8 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     preview: Preview | None = None
     read: tuple[ReadTurn, ...] = ()
     demonstrations: tuple[EncodedDemonstration, ...] = ()
+    pixels: tuple[Pixels, ...] = ()
+    pictures: tuple[bytes, ...] = ()
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):

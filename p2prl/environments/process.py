@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2prl.data.image_file import ImageFiles
 from p2prl.environments.isolation.confinement import restrict, restrict_for_scoring
 from p2prl.environments.isolation.limits import LimitGuard, Limits, RewardFailed
 from p2prl.environments.messages import Failed, Ready, Request, Result
@@ -88,9 +89,11 @@ def _start(
         prompts=prompt_rules(spec),
         tool_format=tool_format,
         thoughts=thoughts,
+        images=ImageFiles(spec.image_files, list(map(Path, spec.folders))),
     )
     if not spec.only_decodes:
-        scorer.prompt(0)  # fails now if the model can't read the environment's prompts
+        for digest in scorer.prompt(0).images:  # fails now if the model can't read the environment's prompts
+            scorer.images.read(digest.hex())
     if spec.rules.max_turns > 1:
         tokenizer.encode_turn("1", tokenizer.stop_ids[0])  # and if its template takes no second turn
     ready = Ready(
@@ -127,6 +130,8 @@ def handle(scorer: Scorer, request: Request) -> Result | Failed:
             demonstrations=tuple(
                 scorer.demonstrations.encode_all(*request.demonstrations) if request.demonstrations else ()
             ),
+            pixels=tuple(map(scorer.pixels, request.pixels)),
+            pictures=tuple(map(scorer.picture, request.pictures)),
         )
     except (RewardFailed, ConfigError) as error:
         return Failed(str(error), request.id)

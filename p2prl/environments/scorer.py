@@ -16,6 +16,7 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
+from p2prl.data.image_file import ImageFiles
 from p2prl.data.prompt_template import Message, transcript, with_preamble
 from p2prl.environments.conversation import ONE_TURN, TurnRules, TurnTokens, split_turns
 from p2prl.environments.demonstrations import DemonstrationEncoder, TaskIndex
@@ -40,7 +41,8 @@ from p2prl.models.chat.thoughts import THINK_OPEN, ThoughtMarks
 from p2prl.models.chat.tokenizer import Tokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.chat.tool_messages import split_tools, uses_tools
-from p2prl.records import Prompt
+from p2prl.models.images.marks import images_of, marks_in, readable_marks
+from p2prl.records import Pixels, Prompt
 
 MAX_DETAIL_CHARACTERS = 256
 MAX_REFERENCE_CHARACTERS = 2000
@@ -127,6 +129,7 @@ class Scorer:
         prompts: PromptRules = PromptRules(),
         tool_format: ToolFormat | None = None,
         thoughts: ThoughtMarks | None = None,
+        images: ImageFiles | None = None,
     ) -> None:
         """`stops` is None if the recipe has no stop strings; then all of a completion's text counts."""
         self._environment = Guarded(environment, guard)
@@ -140,6 +143,7 @@ class Scorer:
         self._prompts = prompts
         self._tool_format = tool_format
         self._thoughts = thoughts  # None where only <think> marks a thought
+        self.images = images or ImageFiles()
 
     @cached_property
     def demonstrations(self) -> DemonstrationEncoder:
@@ -150,7 +154,27 @@ class Scorer:
     def prompt(self, index: int) -> Prompt:
         """Raises RewardFailed if the environment can't make the prompt, ConfigError if the model can't read it."""
         row_messages = self._messages(index)
-        return Prompt(index, transcript(row_messages), self._encode(row_messages))
+        return self._prompt(index, row_messages, self._encode(row_messages))
+
+    def _prompt(self, index: int, row_messages: list[Message], token_ids: tuple[int, ...]) -> Prompt:
+        if not self.images.digests:
+            return Prompt(index, transcript(row_messages), token_ids)
+        hashes = tuple(mark.hash for mark in images_of(row_messages))
+        return Prompt(index, readable_marks(transcript(row_messages)), token_ids, hashes)
+
+    def pixels(self, digest: bytes) -> Pixels:
+        from p2prl.data.pictures import decode
+
+        stored = self.images.read(digest.hex())
+        image = self._guard(lambda: decode(stored))
+        return Pixels(digest, image.width, image.height, image.tobytes())
+
+    def picture(self, name: str) -> bytes:
+        """Return an image as a new PNG, so that no browser or viewer opens a file that a stranger has written."""
+        from p2prl.data.pictures import decode, encode
+
+        stored = self.images.read(name)
+        return self._guard(lambda: encode(decode(stored), compress_level=1))
 
     def _encode(self, row_messages: list[Message]) -> tuple[int, ...]:
         messages = with_preamble(self._prompts.preamble, row_messages)
@@ -190,9 +214,12 @@ class Scorer:
 
     def reward_input(self, item: ScoringItem) -> RewardInput:
         messages, tools = split_tools(with_preamble(self._prompts.preamble, self._messages(item.index)))
+        columns_json = json.dumps(self._environment.columns(item.index))
+        marks = {*images_of(messages), *marks_in(columns_json)} if self.images.digests else ()
         return RewardInput(
             messages=tuple(messages),
-            columns_json=json.dumps(self._environment.columns(item.index)),
+            columns_json=columns_json,
+            images=tuple(self.pixels(mark.hash) for mark in sorted(marks)),
             completions=tuple(map(self.text, item.completions)),
             completion_ids=item.completions,
             chats_json=json.dumps(self._with_calls(item, json.dumps(tools))),
@@ -216,7 +243,7 @@ class Scorer:
         row_messages = opening.added_to(self._messages(opening.index))
         messages = row_messages if opening.messages_json else with_preamble(self._prompts.preamble, row_messages)
         token_ids = self._tool_format.encode_prompt(messages, json.loads(opening.tools_json))
-        return Prompt(opening.index, transcript(row_messages), tuple(token_ids))
+        return self._prompt(opening.index, row_messages, tuple(token_ids))
 
     def read_turn(self, turn: TurnToRead) -> ReadTurn:
         tool_format = self._tool_format

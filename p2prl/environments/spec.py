@@ -55,6 +55,7 @@ class Spec(msgspec.Struct, frozen=True):
     has_tools: bool = False
     tools_revision: int = 1
     only_decodes: bool = False  # No environment is opened, so the process can only turn stored tokens into text.
+    image_files: tuple[str, ...] = ()  # their hashes
 
     @property
     def may_need_torch(self) -> bool:
@@ -98,6 +99,7 @@ def recipe_spec(recipe: "Recipe", folders: Sequence[Path]) -> Spec:
         has_reward_code=recipe.has_reward_code,
         has_tools=recipe.has_tools,
         tools_revision=recipe.tools.revision,
+        image_files=tuple(recipe.image_files),
     )
 
 

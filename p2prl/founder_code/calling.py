@@ -15,6 +15,7 @@ from typing import Any
 
 from p2prl.data.canonical import WITHHELD
 from p2prl.environments.messages import RewardInput
+from p2prl.founder_code.images import columns_with_pictures, prompt_with_pictures
 from p2prl.founder_code.messages import Setup
 from p2prl.founder_code.withheld import is_withheld, refusal, stand_in
 from p2prl.runtime.failure import FailureKind, kind_of_text
@@ -153,7 +154,7 @@ class RewardFunctions:
         return outcomes
 
     def columns(self, group: RewardInput) -> dict[str, Any]:
-        columns = json.loads(group.columns_json)
+        columns = columns_with_pictures(json.loads(group.columns_json), group.images)
         on_read = partial(self._forbidden_reads.setdefault, group.columns_json)
         columns |= {name: stand_in(name, on_read) for name in columns.pop(WITHHELD, ())}
         folded = {name.casefold(): value for name, value in columns.items()}
@@ -161,7 +162,8 @@ class RewardFunctions:
 
     def _arguments(self, group: RewardInput, chats: list[Any]) -> Arguments:
         chats = chats or [[{"role": "assistant", "content": text}] for text in group.completions]
-        prompt = list(group.messages) if self._is_chat else group.messages[-1]["content"]
+        messages = prompt_with_pictures(group.messages, group.images, as_parts=self._is_chat)
+        prompt = messages if self._is_chat else messages[-1]["content"]
         count = len(group.completions)
         return {name: [value] * count for name, value in self.columns(group).items()} | {
             "prompts": [prompt] * count,

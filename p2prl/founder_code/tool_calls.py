@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2prl.founder_code.calling import attempt, await_all, describe, redact
+from p2prl.founder_code.images import NO_IMAGE_RESULTS, holds_image
 from p2prl.founder_code.messages import MAX_CALLS, Setup
 from p2prl.founder_code.programs import own_programs
 
@@ -39,7 +40,7 @@ def run_calls(calls: Sequence[ToolCall], setup: Setup, runner: asyncio.Runner) -
     if pending := [(call, result) for call, result in begun if inspect.isawaitable(result)]:
         results = runner.run(await_all([_await_within(result, setup.tool_timeout_s) for _, result in pending]))
         finished += zip((call for call, _ in pending), results, strict=True)
-    return finished
+    return [(call, TypeError(NO_IMAGE_RESULTS) if holds_image(result) else result) for call, result in finished]
 
 
 def tool_message(call: ToolCall, result: Any, setup: Setup) -> dict[str, str]:

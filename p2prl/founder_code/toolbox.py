@@ -19,6 +19,7 @@ from typing import Any
 from p2prl.errors import ConfigError
 from p2prl.founder_code.calling import RewardFunctions, accepted, attempt, describe
 from p2prl.founder_code.draws import own_draws, seed_generators
+from p2prl.founder_code.images import NO_IMAGE_RESULTS, holds_image, prompt_with_pictures
 from p2prl.founder_code.messages import Call, Called, CallResults, Open, Opened, Score, Scored, Setup
 from p2prl.founder_code.openenv_session import OpenEnvSession
 from p2prl.founder_code.session_guard import SessionGuard
@@ -140,7 +141,9 @@ class Toolbox:
                 attempt(self._functions.runner.run, instance.close())
 
     def _open(self, request: Open) -> Opened:
-        row = self._functions.columns(request.row) | {"prompt": list(request.row.messages)}
+        row = self._functions.columns(request.row) | {
+            "prompt": prompt_with_pictures(request.row.messages, request.row.images)
+        }
         name = str(row.pop("environment", None)) if self._is_routed else ""
         if name not in self._factories:
             raise ConfigError(f"a row has environment={name!r}; set that column to one of {', '.join(self._factories)}")
@@ -175,6 +178,10 @@ class Toolbox:
         observation = instance.reset(**accepted(instance.reset, copy.deepcopy(row)))
         if inspect.iscoroutine(observation):
             observation = self._functions.runner.run(observation)
+        if holds_image(observation):
+            raise ConfigError(
+                "reset returns an image, which the model would never see; put it into the data's column image"
+            )
         return "" if observation is None else as_text(observation, self._setup, MAX_OBSERVATION_CHARACTERS)
 
     def _is_done(self, instance: Any) -> bool:
@@ -248,5 +255,9 @@ def _schema(tool: Tool) -> dict[str, Any]:
         raise ConfigError(
             f"{getattr(tool, '__name__', tool)} can't be a tool: {str(schema).rstrip('.!')}. Give it type hints and a "
             "docstring with a section Args, or hide it by a name that begins with _"
+        )
+    if '"type": "image"' in json.dumps(schema["function"].get("return"), default=str):
+        raise ConfigError(
+            f"the tool {schema['function']['name']} returns an image, but {NO_IMAGE_RESULTS}; let it return text"
         )
     return schema

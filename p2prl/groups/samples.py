@@ -125,6 +125,9 @@ class SampleReader:
         baseline, other = [await self._evaluated(target) for target in (baseline_step, 2**53 if step is None else step)]
         return compared(self._context.recipe, (baseline, other), (baseline_step, step), task, limit)
 
+    async def picture(self, name: str) -> bytes:
+        return await self._environment.picture(name)
+
     async def _evaluated(self, step: int) -> Evaluated | None:
         """Return the completions of the version nearest to `step`, of those that this node and the leader have."""
         context = self._context

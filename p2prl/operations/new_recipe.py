@@ -21,6 +21,7 @@ from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes
 from p2prl.core.runs import Run, find_run, runs_called, same_successor, stored_recipes
+from p2prl.data.gallery import ImageRules
 from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
@@ -56,6 +57,7 @@ from p2prl.operations.former_requests import former_run
 from p2prl.operations.inputs.adapter import Adapter, find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.demonstrations import keep_demonstrations
+from p2prl.operations.inputs.images import rules_of_model
 from p2prl.operations.inputs.model_checks import (
     cached_model,
     read_chat_template,
@@ -80,7 +82,10 @@ from p2prl.operations.upgrade import check_current
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import STARTERS
 from p2prl.recipe.sections import ToolsSection
+from p2prl.records import MAX_STORED_PIXELS
 from p2prl.runtime.paths import Home
+
+MAX_PIXELS = "model.images.max_pixels"
 
 
 @dataclass(frozen=True)
@@ -308,7 +313,13 @@ def _write_task(home: Home, origin: Origin, request: RecipeRequest, reporter: Re
         document.pop("invite_only", None)
     else:
         document["invite_only"] = True
-    task = _task(home, document, copied, request, reporter)
+    max_pixels = request.settings.get(MAX_PIXELS, copied.model.images.max_pixels)
+    if not isinstance(max_pixels, int) or not 0 <= max_pixels <= MAX_STORED_PIXELS:
+        raise ConfigError(f"{MAX_PIXELS} must be a whole number of up to {MAX_STORED_PIXELS}. Correct it")
+    if 0 < max_pixels < copied.model.images.max_pixels and request.environment is None:
+        raise ConfigError(f"the stored images may be larger than that {MAX_PIXELS}. Name the data again with --data")
+    images = rules_of_model(home, request.model or copied.model.source, max_pixels, request.script_folder)
+    task = _task(home, document, copied, request, reporter, images)
     document["name"] = request.name
     if task is not None:
         _set_task(document, copied, request, task, reporter)
@@ -317,15 +328,15 @@ def _write_task(home: Home, origin: Origin, request: RecipeRequest, reporter: Re
         keep_trained_out(home, document, copied, stages_of_export(home, exported), reporter)
     elif not request.model:
         keep_trained_out(home, document, copied, stages_of_base(home, copied), reporter)
-    read_demonstrations(home, document, request.demonstrations, request.params, reporter)
+    read_demonstrations(home, document, request.demonstrations, request.params, reporter, images)
     if request.demonstrations is None:
-        renew_demonstrations(home, document, copied, reporter)
+        renew_demonstrations(home, document, copied, reporter, images)
     share_columns(home, document, copied, lambda recipe: _may_call_reward(home, recipe, request, Reporter()))
     return task
 
 
 def _task(
-    home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, reporter: Reporter
+    home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, reporter: Reporter, images: ImageRules
 ) -> Task | None:
     """Make the request's task, and settle the document's [reward]. New data keeps the origin's way of scoring."""
     name = request.environment
@@ -367,6 +378,7 @@ def _task(
         reward=reward,
         num_shots=request.num_shots,
         has_reset=resets,
+        images=images,
     )
     if reward is not None and request.has_code:
         is_chat = task.is_chat or name == empty.NAME

@@ -38,6 +38,7 @@ class RecipeRequest(CodeRequest):
     epochs: float | None = None
     is_draft: bool = False  # only return the recipe
     replaces: Path | None = None  # the file that `make_recipe` overwrites with the new one
+    script_folder: Path | None = None  # into which `make_recipe` has written rows
 
 
 def check_name(name: str) -> None:

@@ -20,6 +20,7 @@ from p2prl.models.load import is_pinned_folder
 from p2prl.operations.inputs.data import source_files
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX
+from p2prl.operations.inputs.images import originals_of
 from p2prl.operations.inputs.task import names_data
 from p2prl.operations.origin import Origin
 from p2prl.operations.recipe_request import RecipeRequest
@@ -27,7 +28,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home, replace_file
 
-NO_SETTINGS = frozenset({"path", "replaces", "is_draft", "trust_code"})
+NO_SETTINGS = frozenset({"path", "replaces", "is_draft", "trust_code", "script_folder"})
 BY_CONTENTS = frozenset(
     {"origin", "model", "base_model", "chat_template", "environment", "test", "demonstrations", "reward_source"}
 )
@@ -60,7 +61,8 @@ def hash_request(home: Home, request: RecipeRequest, origin: Origin, draft: Reci
     if demonstrations and not demonstrations.startswith(COLUMN_PREFIX):
         demonstrations = _hash_data(demonstrations)
     begins_with = origin.shipped or origin.run.recipe.swarm_id.hex()
-    return hash_value([hash_options(request), begins_with, *contents_of(draft, MODEL_AND_CODE), task, demonstrations])
+    data = [task, demonstrations, *originals_of(home, draft)]
+    return hash_value([hash_options(request), begins_with, *contents_of(draft, MODEL_AND_CODE), *data])
 
 
 def remember(home: Home, request_hash: str, recipe: Recipe) -> None:

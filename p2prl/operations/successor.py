@@ -47,6 +47,7 @@ from p2prl.operations.inputs.demonstrations import (
     keep_demonstrations,
     settle_warm_start,
 )
+from p2prl.operations.inputs.images import rules_of_run
 from p2prl.operations.inputs.model_checks import require_room
 from p2prl.operations.inputs.renewal import (
     read_demonstrations,
@@ -127,7 +128,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     if parent.warm_start.hash or "warm_start" in document:
         start = _first_step(versions_of(home, parent, parent_text), document, request)
         if request.demonstrations is None and start < parent.warm_start_step:
-            renew_demonstrations(home, document, parent, reporter)
+            renew_demonstrations(home, document, parent, reporter, rules_of_run(home, parent))
         elif request.demonstrations is None:
             warn_of_edited_demonstrations(home, parent, reporter)
         needs_warm_start = settle_warm_start(
@@ -412,9 +413,10 @@ def _edited_document(
         renew_reward_code(home, document, parent, folder, reporter, is_dry=request.is_dry, best_by=best_by)
     set_values(document, late)
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
-    renew_data(home, document, folder, given, reporter, demonstrated_tasks(home, parent))
+    images = rules_of_run(home, parent)
+    renew_data(home, document, folder, given, reporter, demonstrated_tasks(home, parent), images)
     keep_trained_out(home, document, parent, stages_of(home, parent), reporter)
-    read_demonstrations(home, document, request.demonstrations, request.params, reporter)
+    read_demonstrations(home, document, request.demonstrations, request.params, reporter, images)
     set_values(document, of_warm_start)
     may_run = request.trust_code is not False and not request.is_dry
     share_columns(

@@ -6,6 +6,7 @@ import math
 import random
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple, TextIO
 
@@ -17,6 +18,8 @@ from p2prl.evaluation.conditions import reward_step
 from p2prl.founder_code import endings
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.episodes import LocalEpisodes
+from p2prl.models.images.marks import images_of, with_parts
+from p2prl.operations.inputs.images import write_pictures
 from p2prl.operations.pass_marks import TOLERANCE, PassMarks, Values
 from p2prl.recipe import Recipe
 from p2prl.rollout.group_sampler import SampledGroup
@@ -164,6 +167,15 @@ class DemonstrationWriter:
             completion = await self._turns(group, number, decoded.answers[number], tools_json)
         tools = {"tools": json.loads(tools_json)} if tools_json != "[]" else {}
         line = {"prompt": prompt, "completion": completion, **tools, "reward": decoded.answers[number].reward}
+        if marks := images_of(prompt):
+            folder = Path(self._file.name).with_name(f"{Path(self._file.name).stem}-images")
+            paths = await write_pictures(self._environment, [mark.hash for mark in marks], folder)
+            line |= {
+                "prompt": list(map(with_parts, prompt)),
+                "images": [f"{folder.name}/{path.name}" for path in paths],
+            }
+        if line["reward"] <= 0:  # It is right, and a warm start would leave it out.
+            del line["reward"]
         return json.dumps(line, ensure_ascii=False) + "\n"
 
     def _without_preamble(self, messages: list[Message]) -> list[Message]:

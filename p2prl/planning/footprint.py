@@ -198,7 +198,9 @@ def worker_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache
     return Footprint(
         memory_bytes=plan.engine_memory.total + (0 if is_on_gpu else version_ram_bytes),
         is_on_gpu=is_on_gpu,
-        disk_bytes=plan.model_bytes + int(min(weights + records, max(cache_bytes, 2 * plan.version_bytes))),
+        disk_bytes=plan.model_bytes
+        + sum(recipe.image_files.values())
+        + int(min(weights + records, max(cache_bytes, 2 * plan.version_bytes))),
         daily_growth_bytes=int(DAY_S * manifests_per_s),
         daily_write_bytes=_daily_version_writes(plan, pace, per_copy),
         traffic=daily_traffic(recipe, pace),

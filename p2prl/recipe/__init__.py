@@ -284,6 +284,20 @@ class Recipe(Section):
         return self.learner.groups_per_step * self.sampling.group_size * self.max_completion_tokens
 
     @property
+    def image_files(self) -> dict[str, int]:
+        """The size of each file of images that a member needs, by its hash."""
+        tables = [
+            each.params for each in (*self.environment.members, *self.eval.sets) if each.name.startswith("dataset:")
+        ]
+        tables += [] if self.parent.warm_start else [dict(self.warm_start)]
+        sizes = {str(table.get("image_file")): table.get("image_bytes") for table in tables}
+        return {
+            digest: size
+            for digest, size in sizes.items()
+            if re.fullmatch("[0-9a-f]{64}", digest) and isinstance(size, int) and 0 < size <= 2**30
+        }
+
+    @property
     def needs_base(self) -> bool:
         """Whether a learner needs the weights of version 0 beside those that it trains."""
         return self.learner.training == "lora" or bool(self.objective.kl_base)

@@ -29,6 +29,7 @@ from p2prl.records import (
     IMAGES,
     MAX_COMMITTEE,
     MAX_REWARD_FUNCTIONS,
+    MAX_STORED_PIXELS,
     NO_TEMPLATE_OPTIONS,
     Sampling,
 )
@@ -60,7 +61,7 @@ Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 class ImagesSection(Section):
     """How the model reads images. `recipe new` writes this for data that has some."""
 
-    max_pixels: Annotated[int, Field(ge=0, le=4096**2)] = 0
+    max_pixels: Annotated[int, Field(ge=0, le=MAX_STORED_PIXELS)] = 0
     """Larger images are scaled down to this many pixels before they are stored. 0: the prompts have no images."""
     processor: Params = {}
     """The settings in the model's processor_config.json that decide on an image's tokens."""
@@ -138,7 +139,8 @@ class MixMember(Section):
     @property
     def title(self) -> str:
         """The name, with the parameters that tell it from others of that name."""
-        return " ".join([self.name, *(f"{key}={value}" for key, value in self.params.items() if key != "hash")])[:80]
+        shown = (item for item in self.params.items() if item[0] not in ("hash", "image_file", "image_bytes"))
+        return " ".join([self.name, *(f"{key}={value}" for key, value in shown)])[:80]
 
 
 class Example(Section):
@@ -273,6 +275,10 @@ class WarmStartSection(Section):
     """Demonstrations in each supervised step; 0: a thirty-second of them, between 1 and 8."""
     learning_rate: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """The highest rate of those steps; 0: 1e-3 for LoRA, and otherwise 2e-5 or a higher `learner.learning_rate`."""
+    image_file: HexHash = ""
+    """The hash of the file with the demonstrations' images."""
+    image_bytes: Annotated[int, Field(ge=0, le=2**30)] = 0
+    """The size of that file."""
 
     @model_validator(mode="after")
     def _has_demonstrations(self) -> "WarmStartSection":

@@ -51,6 +51,7 @@ from p2prl.web.logins import CODE_S, SESSION_S, Logins
 from p2prl.web.requests import (
     EventsQuery,
     HelpersBody,
+    ImageQuery,
     JoinBody,
     LoginBody,
     LogsQuery,
@@ -96,6 +97,7 @@ class Commands(Protocol):
     async def answers(
         self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
     ) -> Reading: ...
+    async def picture(self, name: str, /) -> bytes: ...  # a PNG file; raises P2prlError
     async def improvement(self) -> BeforeAndAfter | None: ...
     async def credit(self) -> dict[str, Credit]: ...  # this node's share of the training data, "today" and "ever"
     def limits(self) -> LimitsReport: ...
@@ -157,6 +159,7 @@ def make_app(
         Route("/api/v1/events", api.follow),
         Route("/api/v1/logs", reply(lambda **query: commands.logs(**query), LogsQuery)),
         Route("/api/v1/answers", reply(lambda **query: commands.answers(**query), SamplesQuery)),
+        Route("/api/v1/image", api.image),
         Route("/api/v1/config", reply(lambda: commands.config())),
         Route("/api/v1/recipe", reply(lambda: commands.recipe())),
         Route("/api/v1/doctor", reply(lambda: commands.doctor()), methods=["GET", "POST"]),
@@ -256,6 +259,10 @@ class Api:
 
     def series(self, name: str, since_s: float, points: int) -> dict[str, list[float | None]]:
         return self.commands.series(tuple(name.split(",")), since_s, points)
+
+    async def image(self, request: Request) -> Response:
+        name = _query(request.query_params, ImageQuery).name
+        return Response(await self.commands.picture(name), media_type="image/png")
 
     async def follow(self, request: Request) -> Response:
         last_id = request.headers.get("last-event-id")

@@ -48,6 +48,10 @@ class ReportQuery(msgspec.Struct):
     run: Annotated[str, Meta(pattern="^[a-z0-9-]{0,64}$")] = ""
 
 
+class ImageQuery(msgspec.Struct):
+    name: Annotated[str, Meta(pattern=r"^[0-9a-f]{12}\Z")]  # as in a prompt's [image NAME]
+
+
 class StepsQuery(msgspec.Struct):
     limit: Annotated[int, Meta(ge=1, le=1000)] = 50
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from p2prl.models.chat.tokenizer import Tokenizer
     from p2prl.operations.runs.tool_chat import ToolChat
     from p2prl.recipe import Recipe
-    from p2prl.records import Version
+    from p2prl.records import Pixels, Version
     from p2prl.rollout.engine_client import EngineClient
     from p2prl.runtime.paths import Home
 
@@ -33,10 +33,20 @@ if TYPE_CHECKING:
 @click.command()
 @click.argument("step", required=False, type=click.IntRange(min=0), metavar="[VERSION]")
 @click.option("--greedy", "is_greedy", is_flag=True, help="Answer without randomness.")
+@click.option(
+    "--image",
+    "files",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Begin each chat with this image.",
+)
 @run_option
 @consent_option
 @click.pass_context
-def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_code: bool | None) -> None:
+def chat(
+    ctx: click.Context, run: str, step: int | None, is_greedy: bool, files: tuple[Path, ...], trust_code: bool | None
+) -> None:
     """Talk to a version of the model, by default the newest. Version 0 is the model before any training.
 
     The model sees the conversation so far, and an empty line starts a new one. Ctrl-D ends the chat. It can call the
@@ -50,6 +60,7 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
     from p2prl.models.load import load_tokenizer
     from p2prl.node.storage.stored_versions import read_versions
     from p2prl.operations.consent import settle_consent
+    from p2prl.operations.inputs.images import read_pixels
     from p2prl.operations.runs.export import merging_recipe, prepare_base_weights, with_merging_of
     from p2prl.operations.runs.tool_chat import ToolChat
     from p2prl.operations.upgrade import upgraded
@@ -63,6 +74,7 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
     version = versions.version(versions.last_good_step() if step is None else step)
     settings, _ = configs.load(home.config_file, os.environ, [])
     recipe = versions.recipe
+    images = read_pixels(home, recipe, files)
     if recipe.tools.agent:
         echo("You talk to the model without its agent. To watch the agent, use p2prl generate", err=True)
     has_tools = recipe.has_tools and not recipe.tools.agent
@@ -94,7 +106,7 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
             preamble = spec_of(recipe.environment, ()).preamble
             max_turns = recipe.environment.max_turns
             readable = partial(readable_reply, recipe=recipe)
-            _talk(runner, engine, tokenizer, version, keeps_history, preamble, tools, max_turns, readable)
+            _talk(runner, engine, tokenizer, version, keeps_history, preamble, tools, max_turns, readable, images)
         finally:
             runner.run(environment.stop())
             runner.run(engine.stop())
@@ -134,16 +146,19 @@ def _talk(
     tools: "ToolChat | None" = None,
     max_turns: int = 1,
     readable: Callable[[str], str] = str,
+    images: "tuple[Pixels, ...]" = (),
 ) -> None:
     """Reply to each input line. `preamble` is the recipe's system prompt and few-shot turns.
 
     `keeps_history` is false for the built-in model, which handles only single sums.
     """
+    from p2prl.models.images.marks import ImageMark
     from p2prl.rollout.messages import Outdated
 
     seeds = itertools.count()
 
     async def begin(text: str) -> list[int]:
+        text = "".join(str(ImageMark(each.hash, each.width, each.height)) for each in images) + text
         if tools is None:
             return tokenizer.encode_prompt([*preamble, {"role": "user", "content": text}])
         opening = await tools.begin(text, next(seeds))
@@ -153,7 +168,7 @@ def _talk(
     async def reply(chat: list[int]) -> list[int]:
         """Return the chat with the model's next turns, and the results of their calls; [] if the episode is over."""
         for turns_left in reversed(range(max_turns)):
-            sampled = await engine.generate(version, [tuple(chat)], 1, next(seeds))
+            sampled = await engine.generate(version, [tuple(chat)], 1, next(seeds), images=[images] if images else ())
             assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
             turn = sampled.completions[0][0]
             is_cut = turn.finish_reason == "length"

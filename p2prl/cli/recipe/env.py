@@ -7,6 +7,7 @@ import os
 import tomllib
 from collections.abc import Sequence
 from datetime import date, time
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -55,11 +56,24 @@ def show_all(ctx: click.Context, as_json: bool) -> None:
 @env.command()
 @click.argument("name")
 @click.option("--count", default=3, show_default=True, type=click.IntRange(1, 100), help="Number of prompts.")
+@click.option(
+    "--images",
+    "folder",
+    type=click.Path(path_type=Path),
+    metavar="FOLDER",
+    help="Write a recipe's images, as its model gets them.",
+)
 @set_option
 @consent_option
 @json_command
 def show(
-    ctx: click.Context, name: str, count: int, assignments: tuple[str, ...], trust_code: bool | None, as_json: bool
+    ctx: click.Context,
+    name: str,
+    count: int,
+    folder: Path | None,
+    assignments: tuple[str, ...],
+    trust_code: bool | None,
+    as_json: bool,
 ) -> None:
     """Show some prompts of NAME with reference answers, its parameters, and a data file's hash.
 
@@ -68,8 +82,12 @@ def show(
     if name.endswith(".toml"):
         if assignments:
             raise ConfigError("a recipe has its own parameters. Leave out --param, or name the data file")
-        _show_recipe(ctx, name, trust_code, as_json)
+        _show_recipe(ctx, name, trust_code, as_json, folder, count)
         return
+    if folder:
+        raise ConfigError(
+            "the model decides on an image's size, so --images needs a recipe. Write one with `p2prl recipe new`"
+        )
     reply = ask_inspector(
         home_of(ctx), inspection.ShowQuestion(_spec(ctx, name, assignments), count), inspection.ShowReply
     )
@@ -146,14 +164,18 @@ def check(ctx: click.Context, recipe: str, trust_code: bool | None, as_json: boo
         ctx.exit(1)
 
 
-def _show_recipe(ctx: click.Context, name: str, trust_code: bool | None, as_json: bool) -> None:
-    from p2prl.operations.checks.first_look import look_at_recipe
+def _show_recipe(
+    ctx: click.Context, name: str, trust_code: bool | None, as_json: bool, folder: Path | None, count: int
+) -> None:
+    from p2prl.operations.checks.first_look import look_at_recipe, write_images
 
     look = look_at_recipe(home_of(ctx), name, trust_code, Terminal())
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **msgspec.to_builtins(look)})
     else:
         echo(str(look))
+    if folder:
+        write_images(home_of(ctx), name, count, folder, Terminal())
     if look.completion is not None and look.reward is None:
         ctx.exit(1)
 

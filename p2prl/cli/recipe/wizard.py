@@ -22,6 +22,7 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.shape import find_shape
 from p2prl.operations.defaults.gpus import fit, parse_gpus
 from p2prl.operations.inputs.adapter import find_adapter, merged_source
+from p2prl.operations.inputs.images import rules_of_model
 from p2prl.operations.inputs.model_checks import check_source
 from p2prl.operations.inputs.task import Task, make_task
 from p2prl.operations.recipe_request import check_free, check_name
@@ -66,7 +67,7 @@ def run_wizard(ctx: click.Context, name: str | None, out: Path | None) -> Choice
     )
     try:
         model = _ask_model(ctx)
-        origin, task = (FOR_BUILTIN, None) if model.startswith("builtin:") else _ask_task(ctx)
+        origin, task = (FOR_BUILTIN, None) if model.startswith("builtin:") else _ask_task(ctx, model)
         if origin == LARGE and find_shape(model, home_of(ctx).models).size < SMALL_MODEL_PARAMETERS:
             origin = SMALL
         gpus = _ask_gpus(ctx, model, origin)
@@ -120,7 +121,7 @@ def _ask_model(ctx: click.Context) -> str:
     return _ask("Model", "1", check)
 
 
-def _ask_task(ctx: click.Context) -> tuple[str, Task]:
+def _ask_task(ctx: click.Context, model: str) -> tuple[str, Task]:
     """Return the recipe to start from, and the task's section."""
 
     def check(typed: str) -> tuple[str, Task]:
@@ -135,7 +136,7 @@ def _ask_task(ctx: click.Context) -> tuple[str, Task]:
         if any("=" not in item for item in assignments):
             raise ConfigError(f"there is no task {typed!r}. Write its name, and then what it takes, like digits=3")
         params = parse_params(assignments)
-        task = make_task(home_of(ctx), name, params, Terminal())
+        task = make_task(home_of(ctx), name, params, Terminal(), images=rules_of_model(home_of(ctx), model))
         is_plain = task.environment["name"].partition(":")[0] in ("reasoning_gym", "dataset") and not task.is_chat
         # Unless the user chose an answer format, ask for <answer> tags.
         if is_plain and not params.keys() & {"template", "extract", "score"}:

@@ -7,6 +7,7 @@ from typing import Any
 from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SYSTEM, TOOLS, WITHHELD, CanonicalFile
 from p2prl.data.extract import MISSING, extract, wrap
 from p2prl.data.guesses import Guess
+from p2prl.data.images import with_images
 from p2prl.data.prompt_template import Message, render, transcript
 from p2prl.environments.graders.text import UNFINISHED, Grader, after_reasoning
 from p2prl.environments.protocol import package_version
@@ -16,6 +17,7 @@ from p2prl.models.chat.tool_messages import with_calls_as_text
 def row_messages(row: dict[str, Any], where: str, template: str) -> list[Message]:
     """Return the prompt of a canonical row."""
     messages: list[Any] = json.loads(row[CHAT]) if CHAT in row else render(template, row, where)
+    messages = with_images(messages, row, where)
     if TOOLS in row:  # see `models.tool_messages`
         messages[-1]["tools"] = json.loads(row[TOOLS])
     if SYSTEM in row and messages[0]["role"] != "system":

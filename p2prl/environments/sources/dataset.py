@@ -3,6 +3,7 @@
 Parameters are `hash` (of the file), `template` (text with {column} in it), `extract` (the part of a completion that counts),
 `grader` and that grader's options. `fallback` is the grader of references that `grader` can't read.
 `columns` are sent to members although nothing is known to read them.
+`image_file` and `image_bytes` are the hash and the size of the file with the rows' images.
 `revision` marks the file as converted; its values 2 and 3 are read and graded alike.
 
 A recipe names the canonical file that `recipe new` writes. `p2prl env` also takes any other, and converts it on the fly.
@@ -32,7 +33,8 @@ GRADERS: dict[str, type[Grader]] = {
 }  # fmt: skip
 _DEFAULTS = {"hash": "", "template": "{question}", "answer": "answer", "extract": "all", "grader": "exact"}
 _REVISION = {"revision": 2}
-_OPTIONAL = ("columns", "fallback")
+IMAGE_PARAMS = ("image_file", "image_bytes")
+_OPTIONAL = ("columns", "fallback", *IMAGE_PARAMS)
 _FALLBACKS: dict[str, dict[str, Any]] = {"exact": {}, "math": {"same_form": True, "no_copy": True}}
 _ANY_OPTION = frozenset(name for grader in GRADERS.values() for name in keywords(grader))
 
@@ -124,7 +126,7 @@ def new_params(user_params: Mapping[str, Any], converted: Converted) -> dict[str
         params["fallback"] = converted.fallback
     if converted.decimal_comma:
         params["decimal_comma"] = True
-    settled = ("revision", "template", "decimal_comma", *READER_PARAMS)
+    settled = ("revision", "template", "decimal_comma", *READER_PARAMS, *IMAGE_PARAMS)
     return params | {key: value for key, value in user_params.items() if key not in settled}
 
 

@@ -1,10 +1,11 @@
 """How a message's text names an image, so that everything before the chat template handles plain strings. Pure."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 _MARK = re.compile(r"<\|image:([0-9a-f]{64}):([1-9][0-9]{0,4})x([1-9][0-9]{0,4})\|>")
+NAME_DIGITS = 12  # of its hash, by which people and the page name an image
 
 
 class ImageMark(NamedTuple):
@@ -20,6 +21,19 @@ class ImageMark(NamedTuple):
 
 def marks_in(text: str) -> list[ImageMark]:
     return [ImageMark(bytes.fromhex(name), int(width), int(height)) for name, width, height in _MARK.findall(text)]
+
+
+def images_of(messages: Iterable[Mapping[str, Any]]) -> list[ImageMark]:
+    return [mark for message in messages for mark in marks_in(message.get("content") or "")]
+
+
+def replace_marks(text: str, by: Callable[[ImageMark], str]) -> str:
+    return _MARK.sub(lambda match: by(marks_in(match[0])[0]), text)
+
+
+def readable_marks(text: str) -> str:
+    """Return a prompt's text for people. The page shows an image in the place of its name."""
+    return replace_marks(text, lambda mark: f"[image {mark.hash.hex()[:NAME_DIGITS]}]")
 
 
 def with_parts(message: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,14 +11,13 @@ import tempfile
 from pathlib import Path
 
 import msgspec
-from blake3 import blake3
 
 from p2prl.core.lineage import Lineage
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError, StoreError
 from p2prl.models import builtin
 from p2prl.models.load import WEIGHTS_NAME, model_folder
-from p2prl.node.startup.peer_files import missing_data_files
+from p2prl.node.startup.peer_files import has_hash, missing_data_files
 from p2prl.node.storage.stored_versions import StoredVersions, versions_of
 from p2prl.recipe import Recipe
 from p2prl.runtime.clock import SystemClock
@@ -48,7 +47,7 @@ def inherit(recipe: Recipe, home: Home) -> None:
         carry_optimiser(origin, recipe)
     for name, expected_hash in missing_data_files(recipe, home).items():
         copies = (each.home.data / name for each in earlier)
-        if source := next((path for path in copies if _has_hash(path, expected_hash)), None):
+        if source := next((path for path in copies if has_hash(path, expected_hash)), None):
             link(source, swarm_home.data / name)
 
 
@@ -68,11 +67,6 @@ def keep_reference(versions: StoredVersions) -> bytes:
     if not versions.home.reference(state).exists():
         link_weights(versions.swarm_containing(step), step, versions.home.reference(state))
     return state
-
-
-def _has_hash(path: Path, expected_hash: str) -> bool:
-    """Check a data file or a reward file as a download from a peer is checked."""
-    return path.is_file() and blake3().update_mmap(path).hexdigest() == expected_hash
 
 
 def _earlier(recipe: Recipe, home: Home) -> list[StoredVersions]:

@@ -1,6 +1,6 @@
 """Download the files that a recipe names by hash from peers, before the node starts, so that an invite is enough to join.
 
-These are data, demonstrations and reward files, the base model, and the initial weights of a successor.
+These are data, images, demonstrations and reward files, the base model, and the initial weights of a successor.
 
 Invariants: a file is kept only when its content has the recipe's hash. The user's own files are never changed, even one
 with the same name. No peer can stall a download by sending slowly while another one has the file.
@@ -25,7 +25,7 @@ from blake3 import blake3
 
 from p2prl.core.supervisor import end_tasks
 from p2prl.core.traffic_budget import TrafficBudget, bytes_in
-from p2prl.data import demonstrations
+from p2prl.data import demonstrations, image_file
 from p2prl.data.rows import DATA_ENDINGS, data_hash, find_data
 from p2prl.errors import (
     BadRecord,
@@ -66,7 +66,7 @@ from p2prl.versions.weight_files import why_state_invalid
 
 METHOD = "p2prl/data"
 MAX_FILE_BYTES = 2**30
-MAX_TOTAL_BYTES = 2**31
+MAX_TOTAL_BYTES = 2**31  # beside the images, whose size a volunteer is told
 FAST_BYTES_PER_S = 256e3
 SLOW_BYTES_PER_S = 8e3  # a peer that misses the fast rate is retried at this one, after all others
 GRACE_S = 15.0
@@ -93,6 +93,9 @@ def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]
             digest,
             demonstrations.find_file(digest, home.data_folders(recipe.swarm_id)),
         )
+    for digest in recipe.image_files:
+        paths = (folder / image_file.file_name(digest) for folder in home.data_folders(recipe.swarm_id))
+        yield image_file.file_name(digest), digest, next((path for path in paths if has_hash(path, digest)), None)
     for task in (*recipe.environment.members, *recipe.eval.sets):
         name = task.name.removeprefix(DATASET_PREFIX)
         expected_hash = str(task.params.get("hash", ""))
@@ -105,6 +108,11 @@ def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]
             yield name, expected_hash, path if data_hash(path) == expected_hash else None
         except ConfigError:  # there is none
             yield name, expected_hash, None
+
+
+def has_hash(path: Path, expected_hash: str) -> bool:
+    """Check a file as a download from a peer is checked."""
+    return path.is_file() and blake3().update_mmap(path).hexdigest() == expected_hash
 
 
 def serve_data(transport: Transport, recipe: Recipe, home: Home) -> None:
@@ -141,11 +149,18 @@ async def download_data(
     """
     folder = home.of(recipe.swarm_id).data
     budget_bytes = MAX_TOTAL_BYTES
-    for name, expected_hash in missing_data_files(recipe, home).items():
+    missing = missing_data_files(recipe, home)
+    sizes = {digest: size for digest, size in recipe.image_files.items() if digest in missing.values()}
+    if sizes and peers:
+        require_disk_space([(folder, sum(sizes.values()))], "the recipe's images")
+        budget.require("the file of images", sum(sizes.values()))
+        budget_bytes += sum(sizes.values())
+        say(f"downloading the images from peers: {sum(sizes.values()) / 1e6:,.1f} MB")
+    for name, expected_hash in missing.items():
         untried = deque((peer, FAST_BYTES_PER_S) for peer in peers)
         while untried:
             peer, min_rate = untried.popleft()
-            max_bytes = min(budget_bytes, MAX_FILE_BYTES)
+            max_bytes = min(budget_bytes, sizes.get(expected_hash, MAX_FILE_BYTES))
             left_bytes = budget.left_bytes()
             try:
                 num_bytes = await _download_file(

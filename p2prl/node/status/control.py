@@ -9,7 +9,7 @@ from itertools import islice
 import msgspec
 
 from p2prl.environments.display import Reading
-from p2prl.errors import ConfigError
+from p2prl.errors import ConfigError, P2prlError
 from p2prl.evaluation.curves.curves import recipe_changes
 from p2prl.groups.eval_samples import MAX_PROMPTS
 from p2prl.node.achievement import most_improved
@@ -169,6 +169,12 @@ class Control:
         if samples and beside is not None:
             return await samples.compare(step, beside, task, limit)
         return await samples.read(order, step, peer, task, limit) if samples else Reading(note="the node is starting")
+
+    async def picture(self, name: str) -> bytes:
+        """Return an image that a prompt names, as a PNG file."""
+        if self._loops.samples is None:
+            raise P2prlError("the node is starting; try again")
+        return await self._loops.samples.picture(name)
 
     async def improvement(self) -> status.BeforeAndAfter | None:
         """Return a prompt as the model answered it when this node joined, and now. The leader may be asked for the texts."""

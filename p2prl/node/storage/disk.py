@@ -50,7 +50,7 @@ def check_room(home: Home, version_bytes: int = 0) -> None:
         )
 
 
-def require_disk_space(needs: Sequence[tuple[Path, int]]) -> None:
+def require_disk_space(needs: Sequence[tuple[Path, int]], what: str = "this model and its versions") -> None:
     """Raise PreflightFailed unless each disk has room for all that is going to be written: folders, and bytes."""
     disks: dict[int, tuple[Path, int]] = {}
     for folder, num_bytes in needs:
@@ -61,7 +61,7 @@ def require_disk_space(needs: Sequence[tuple[Path, int]]) -> None:
         free = shutil.disk_usage(existing).free
         if num_bytes > free:
             raise PreflightFailed(
-                f"the disk is too small for this model and its versions: {_mb(num_bytes)} are needed at {existing}, and "
+                f"the disk is too small for {what}: {_mb(num_bytes)} are needed at {existing}, and "
                 f"{_mb(free)} are free. Free some space, or choose another disk with --home (for downloads: HF_HOME)"
             )
 

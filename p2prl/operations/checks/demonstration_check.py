@@ -9,7 +9,7 @@ import msgspec
 
 from p2prl import config
 from p2prl.data.demonstrations import count_rows
-from p2prl.environments.display import cut_middle
+from p2prl.environments.display import cut_middle, fold_repeats
 from p2prl.environments.messages import EncodedDemonstration
 from p2prl.errors import ConfigError
 from p2prl.founder_code.environment import EnvironmentWithCode
@@ -19,6 +19,7 @@ from p2prl.operations.checks.demonstration_scores import score_sample, tell_of_s
 from p2prl.operations.consent import require_consent
 from p2prl.operations.inputs.data import store_data
 from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX, column_of_replies
+from p2prl.operations.inputs.images import rules_of_run
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.upgrade import upgraded
 from p2prl.recipe import Recipe, find
@@ -122,7 +123,7 @@ async def _check(home: Home, recipe: Recipe, reporter: Reporter, runs_code: bool
             episodes = [each.episode for each in encoded if each.episode]
             reporter.note(_plan_text(recipe, episodes))
             first = _shown(next(each for each in encoded if each.episode))
-            shown = escape(cut_middle(first.marked_text, MAX_SHOWN_CHARACTERS), keep="\n")
+            shown = escape(cut_middle(fold_repeats(first.marked_text), MAX_SHOWN_CHARACTERS), keep="\n")
             reporter.note(f"The first demonstration, with its trained tokens in {' '.join(MARKS)}:")
             for line in shown.split("\n"):
                 reporter.note(f"    {line}")
@@ -171,6 +172,7 @@ def _with_own_rows(home: Home, recipe: Recipe, source: str | None) -> Recipe | N
             source,
             has_reward=recipe.has_reward_code,
             has_reset=recipe.tools.rows_are_tasks,
+            images=rules_of_run(home, recipe),
         )
         replies = column_of_replies(home, recipe, source)
         if stored.converted.answer.lower() == replies.lower() and not recipe.has_reward_code:

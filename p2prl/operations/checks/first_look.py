@@ -3,6 +3,7 @@
 import asyncio
 import os
 from dataclasses import dataclass
+from pathlib import Path
 from textwrap import indent
 from typing import IO
 
@@ -10,9 +11,10 @@ from msgspec.structs import replace
 
 from p2prl import config
 from p2prl.engines import TRANSFORMERS
-from p2prl.environments.display import cut_middle, too_long_text
+from p2prl.environments.client import EnvironmentClient
+from p2prl.environments.display import cut_middle, fold_repeats, too_long_text
 from p2prl.environments.messages import Preview, ScoringItem
-from p2prl.errors import P2prlError
+from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.totals import ABSTAINED, detail
 from p2prl.models.shape import find_shape
@@ -21,13 +23,14 @@ from p2prl.operations.checks.agent_check import check_agent
 from p2prl.operations.checks.demonstration_check import check_demonstrations
 from p2prl.operations.consent import require_consent
 from p2prl.operations.inputs.data_source import recall
+from p2prl.operations.inputs.images import write_pictures
 from p2prl.operations.inspector import read_preview
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, with_sampling
 from p2prl.operations.upgrade import upgraded
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe, find
-from p2prl.records import Prompt
+from p2prl.records import Pixels, Prompt
 from p2prl.rollout.engine_client import engine_child
 from p2prl.rollout.messages import Generated
 from p2prl.runtime.children import open_log
@@ -56,7 +59,7 @@ class FirstLook:
             else "as the model sees it"
         )
         parts = {
-            f"The first prompt, {form}": self.preview.prompt,
+            f"The first prompt, {form}": fold_repeats(self.preview.prompt),
             "Its reference": self.preview.reference,
             "A completion": "(empty)" if self.completion == "" else self.completion,
             "Its reward": "" if self.reward is None else f"{self.reward:g} ({self.detail})",
@@ -82,6 +85,25 @@ def look_at_recipe(home: Home, name: str, trust_code: bool | None, reporter: Rep
     if recipe.awaits_warm_start(recipe.start.step):
         check_demonstrations(home, recipe, reporter, runs_code=calls_reward)
     return first_look(home, recipe, reporter, calls_reward=calls_reward)
+
+
+def write_images(home: Home, name: str, count: int, folder: Path, reporter: Reporter) -> None:
+    """Write the images of a recipe's first `count` training prompts."""
+    recipe, _ = find(name, (home.recipes,))
+    if not recipe.image_files:
+        raise ConfigError(f"the prompts of {name} have no images. Leave out --images")
+
+    async def write(environment: EnvironmentClient) -> None:
+        try:
+            ready = await environment.start()
+            for prompt in await environment.prompts(range(min(count, ready.num_prompts or count))):
+                paths = await write_pictures(environment, prompt.images, folder)
+                reporter.note(f"Prompt {prompt.index}: {', '.join(map(str, paths)) or 'no image'}")
+        finally:
+            await environment.stop()
+
+    with open_log(home) as log:
+        asyncio.run(write(EnvironmentClient(recipe, home, log)))
 
 
 def first_look(home: Home, recipe: Recipe, reporter: Reporter, *, calls_reward: bool) -> FirstLook:
@@ -117,7 +139,8 @@ async def _look(home: Home, recipe: Recipe, reporter: Reporter, calls_reward: bo
         reporter.note(f"Trying the reward functions on completions of up to {length}.")
         engine = engine_child(child_threads(settings), log)
         rollouts = StandaloneRollouts(short, home, settings, engine, environment, lambda text: None)
-        completions = await _complete(rollouts, prompt.token_ids, recipe.sampling.group_size, reporter)
+        images = await environment.pixels(prompt.images)
+        completions = await _complete(rollouts, prompt.token_ids, images, recipe.sampling.group_size, reporter)
         return await _score(environment, recipe, preview, ScoringItem(0, prompt.token_ids, completions), reporter)
     finally:
         await environment.stop()
@@ -133,13 +156,13 @@ def _check_opening(home: Home, recipe: Recipe, prompt: Prompt, reporter: Reporte
 
 
 async def _complete(
-    rollouts: StandaloneRollouts, prompt: tuple[int, ...], count: int, reporter: Reporter
+    rollouts: StandaloneRollouts, prompt: tuple[int, ...], images: tuple[Pixels, ...], count: int, reporter: Reporter
 ) -> tuple[tuple[int, ...], ...]:
     engine = rollouts.engine
     try:
         await rollouts.start()
         assert engine.version is not None
-        sampled = await engine.generate(engine.version, [prompt], count, 0)
+        sampled = await engine.generate(engine.version, [prompt], count, 0, images=[images] if images else ())
         assert isinstance(sampled, Generated), "nobody else changes this engine's version"
         return tuple(completion.token_ids for completion in sampled.completions[0])
     except P2prlError as error:

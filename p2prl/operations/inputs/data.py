@@ -14,9 +14,11 @@ from p2prl.data import hub, rows
 from p2prl.data.columns import Readers, column_names, shed
 from p2prl.data.convert import Converted, convert, convert_options
 from p2prl.data.files import HUB_PREFIX, TEST, TRAIN, VALIDATION, DataFile, find_files, split_of
+from p2prl.data.gallery import ImageRules
 from p2prl.environments.sources.dataset import new_params
 from p2prl.errors import ConfigError
 from p2prl.operations.inputs.data_source import whole_copy
+from p2prl.operations.inputs.images import keep_images, open_gallery
 from p2prl.operations.reporter import Reporter
 from p2prl.runtime.paths import Home
 
@@ -46,6 +48,7 @@ def store_data(
     earlier: Path | None = None,
     demonstrated: frozenset[str] = frozenset(),
     code_words: Collection[str] | None = None,
+    images: ImageRules = ImageRules(),
 ) -> StoredData:
     """Convert `source` and the test set `test` into the node's folder of data sets. One of the two may be empty.
 
@@ -63,13 +66,16 @@ def store_data(
         demonstrated=demonstrated,
         code_words=frozenset(code_words or ()),
     )
-    with staged_file(home) as staged:
+    with staged_file(home) as staged, open_gallery(home, images) as gallery:
+        options = replace(options, gallery=gallery)
         converted = convert(files, staged, options, lambda count: reporter.note(f"{count:,} rows converted"))
         written = new_params(params, converted)
         if source and (code_words is not None or not has_reward):
             name, digest, _ = share_file(home, staged, source, params | written, code_words)
         else:
             name, digest = keep_file(home, staged, source or test)
+        with (home.datasets / name.removeprefix("dataset:")).open("rb") as lines:
+            written |= keep_images(home, gallery, lines, reporter)
     counts = converted.counts
     scorer = f"the grader is {converted.grader}" if converted.grader else "your functions score the completions"
     sizes = f"{counts[TRAIN]:,} rows to train on, {counts[TEST]:,}" if source else f"{counts[TEST]:,} rows"

@@ -15,16 +15,19 @@ from p2prl.data.chats import THOUGHT, UNTRAINED, Turn
 from p2prl.data.demonstration_rows import CHATS, REPLIES, THOUGHTS, DemonstrationRow, TaskColumns, rows_within
 from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration, count_rows
 from p2prl.data.files import TRAIN, split_of
+from p2prl.data.gallery import Gallery, ImageRules
 from p2prl.data.layout import known_columns
 from p2prl.data.prompt_template import is_empty, lookup
 from p2prl.data.readers import read_rows
 from p2prl.data.tables import Reading, folded
+from p2prl.environments.sources.dataset import IMAGE_PARAMS
 from p2prl.errors import ConfigError
 from p2prl.models.chat.thoughts import THINK_CLOSE, THINK_OPEN
 from p2prl.models.chat.tool_messages import split_tools
 from p2prl.operations.document import recipe_of, set_needs, set_values
 from p2prl.operations.inputs.data import source_files
 from p2prl.operations.inputs.data_source import recall
+from p2prl.operations.inputs.images import keep_images, open_gallery
 from p2prl.operations.inputs.stored_rows import open_rows
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
@@ -40,20 +43,40 @@ TOO_MANY = "Take fewer, or train on all of them with TRL's SFTTrainer and name i
 
 
 def set_demonstrations(
-    home: Home, document: TOMLDocument, source: str | None, params: Mapping[str, Any], reporter: Reporter
+    home: Home,
+    document: TOMLDocument,
+    source: str | None,
+    params: Mapping[str, Any],
+    reporter: Reporter,
+    images: ImageRules = ImageRules(),
 ) -> None:
     """Store the rows of `source` for the document's task. None keeps the document's, and "" removes them."""
     if source == "":
         document.pop("warm_start", None)
     if not source:
         return
+    with open_gallery(home, images) as gallery:
+        content = _read(home, document, source, params, reporter, gallery)
+        is_own = not source.startswith(COLUMN_PREFIX)  # Otherwise their images are the task's.
+        named = keep_images(home, gallery, content.splitlines() if is_own else (), reporter)
+    for key in IMAGE_PARAMS:
+        document.get("warm_start", {}).pop(key, None)
+    set_values(
+        document, {f"warm_start.{key}": value for key, value in ({"hash": _store(home, content)} | named).items()}
+    )
+
+
+def _read(
+    home: Home, document: TOMLDocument, source: str, params: Mapping[str, Any], reporter: Reporter, gallery: Gallery
+) -> bytes:
+    """Return the file of demonstrations."""
     recipe = recipe_of(document, "the recipe")
     task = _task_columns(home, recipe, params)
     tally = _Tally()
     if source.startswith(COLUMN_PREFIX):
         rows = _from_column(home, recipe, source.removeprefix(COLUMN_PREFIX), task, tally, reporter)
     else:
-        rows = _from_files(source, task, params, tally, reporter)
+        rows = _from_files(source, task, params, tally, reporter, gallery)
     content = bytearray()
     wording = demonstrations.wording_of(task.template)
     for number, row in enumerate(rows, 1):
@@ -70,7 +93,7 @@ def set_demonstrations(
         causes = ". ".join(count_rows(tally.faults, tally.num_rows)) or "name other demonstrations"
         raise ConfigError(f"{source} has no rows to train on: {causes}")
     tally.tell(reporter)
-    set_values(document, {"warm_start.hash": _store(home, bytes(content))})
+    return bytes(content)
 
 
 class _Tally:
@@ -94,11 +117,11 @@ class _Tally:
         self.remarks += ((where, remark) for remark in dict.fromkeys(row.remarks))
         return demonstration
 
-    def leave_out_if_bad(self, row: DemonstrationRow, where: str) -> bool:
-        if is_bad := row.is_marked_bad:
+    def leave_out_if_bad(self, row: DemonstrationRow, where: str, *, reads_label: bool = True) -> bool:
+        if why := row.rejection(reads_label=reads_label):
             self.num_rows += 1
-            self.faults.append((where, "are marked as bad by their label. If that is a class, rename its column"))
-        return is_bad
+            self.faults.append((where, why))
+        return bool(why)
 
     def tell(self, reporter: Reporter) -> None:
         if self.taken:
@@ -182,7 +205,7 @@ def settle_warm_start(
 def column_of_replies(home: Home, recipe: Recipe, source: str) -> str:
     """Return the column from which the first row of a file takes its completion."""
     task = _task_columns(home, recipe, {})
-    columns, _ = next(_training_rows(source, task, {}, Reporter()), ({}, ""))
+    columns, _ = next(_training_rows(source, task, {"images": "drop"}, Reporter()), ({}, ""))
     return DemonstrationRow(columns, task).reply_column
 
 
@@ -194,10 +217,10 @@ def _store(home: Home, content: bytes) -> str:
 
 
 def _training_rows(
-    source: str, task: TaskColumns, params: Mapping[str, Any], reporter: Reporter
+    source: str, task: TaskColumns, params: Mapping[str, Any], reporter: Reporter, gallery: Gallery | None = None
 ) -> Iterator[tuple[Mapping[str, Any], str]]:
     known = {*known_columns(task.template, ""), *map(folded, (*task.reply_columns, *CHATS, *THOUGHTS))}
-    reading = Reading(known, str(params.get("encoding", "")), images=str(params.get("images", "")))
+    reading = Reading(known, str(params.get("encoding", "")), images=str(params.get("images", "")), gallery=gallery)
     num_skipped = 0
     for file in source_files(source, reporter):
         for row in read_rows(file.path, reading) if file.split in ("", TRAIN) else ():
@@ -214,9 +237,9 @@ def _training_rows(
 
 
 def _from_files(
-    source: str, task: TaskColumns, params: Mapping[str, Any], tally: _Tally, reporter: Reporter
+    source: str, task: TaskColumns, params: Mapping[str, Any], tally: _Tally, reporter: Reporter, gallery: Gallery
 ) -> Iterator[Demonstration]:
-    for columns, where in _training_rows(source, task, params, reporter):
+    for columns, where in _training_rows(source, task, params, reporter, gallery):
         row = DemonstrationRow(columns, task)
         if not tally.leave_out_if_bad(row, where) and (demonstration := tally.read(row, where, row.read)):
             taken = {"replies": row.reply_column or row.chat_column, "thoughts": row.thought_column}
@@ -248,7 +271,7 @@ def _from_column(
         columns, where = rows.file.row(index)
         prompt, tools = split_tools(rows.messages(index))
         row = DemonstrationRow(columns, task)
-        if name.lower() in REPLIES and tally.leave_out_if_bad(row, where):
+        if tally.leave_out_if_bad(row, where, reads_label=name.lower() in REPLIES):
             continue
         if demonstration := tally.read(row, where, partial(row.read_reply, name, prompt, [*map(dict, tools)])):
             yield demonstration

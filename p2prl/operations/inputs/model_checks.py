@@ -23,6 +23,7 @@ from p2prl.models.shape import Shape, find_shape, prepared_shape
 from p2prl.node.startup.base_model import prepare_model
 from p2prl.operations.document import recipe_of, set_needs, set_values
 from p2prl.operations.inputs.demonstrations import show_thoughts
+from p2prl.operations.inputs.images import set_images
 from p2prl.operations.inputs.prompt_format import set_format
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS
@@ -57,6 +58,7 @@ def set_model(
     section: Any = document.get("model", {})
     suit = partial(suit_model, shows_thoughts=show_thoughts(home, recipe_of(document, "the new recipe")))
     if source is None:
+        _fit_images(document, home, user_keys)
         if not options and not any(key.startswith(PROMPT_KEYS) for key in user_keys):
             folder = cached_model(home, str(section["source"])) if strings else None
             return suit(document, folder, options, user_keys, strings) if folder else []
@@ -70,10 +72,19 @@ def set_model(
             kept.pop("template_options", None)
         kept |= {"source": prepared.source, "hash": prepared.hash, "files": prepared.files}
         document["model"] = {key: value for key, value in kept.items() if value}
+        set_images(home, document, user_keys, is_new_model=prepared.source != section.get("source"))
     folder = None if prepared.source.startswith("builtin:") else prepared.weights.parent
     if folder and json.loads((folder / "config.json").read_bytes()).get("attn_logit_softcapping"):
         set_needs(document, FIRST_TO_CAP)
     return suit(document, folder, options, user_keys, strings)
+
+
+def _fit_images(document: TOMLDocument, home: Home, user_keys: Collection[str]) -> None:
+    """A recipe that keeps its model may get its first images."""
+    recipe = recipe_of(document, "the new recipe")
+    if recipe.image_files and cached_model(home, recipe.model.source) is None:
+        asyncio.run(prepare_model(recipe.model.source, home))
+    set_images(home, document, user_keys, is_new_model=False)
 
 
 def cached_model(home: Home, source: str) -> Path | None:

@@ -9,6 +9,7 @@ from tomlkit import TOMLDocument
 
 from p2prl.data import canonical
 from p2prl.data.demonstrations import file_name
+from p2prl.data.gallery import ImageRules
 from p2prl.errors import ConfigError
 from p2prl.founder_code import consent
 from p2prl.founder_code.gather import gather
@@ -101,6 +102,7 @@ def renew_data(
     given: DataSource,
     reporter: Reporter,
     demonstrated: frozenset[str] = frozenset(),
+    images: ImageRules = ImageRules(),
 ) -> None:
     """Convert the data that the user has `given`, or else the recipe's own if its files have changed.
 
@@ -148,6 +150,7 @@ def renew_data(
         has_reset=recipe.tools.rows_are_tasks,
         earlier=_data_file(home, recipe),
         demonstrated=demonstrated,
+        images=images,
     )
     kept = {key: value for key, value in document.unwrap()["environment"].items() if key in kept_keys(recipe)}
     document["environment"] = {key: value for key, value in task.environment.items() if key != "examples"} | kept
@@ -159,17 +162,19 @@ def renew_data(
 
 
 def read_demonstrations(
-    home: Home, document: TOMLDocument, source: str | None, params: Settings, reporter: Reporter
+    home: Home, document: TOMLDocument, source: str | None, params: Settings, reporter: Reporter, images: ImageRules
 ) -> None:
     """Do as `set_demonstrations` does, and remember where they came from."""
-    set_demonstrations(home, document, source, params, reporter)
+    set_demonstrations(home, document, source, params, reporter, images)
     if source:
         name = absolute(source)
         known = DataSource(train=name, params=dict(params), files=file_states(name))
         remember(home, file_name(document.unwrap()["warm_start"]["hash"]), known)
 
 
-def renew_demonstrations(home: Home, document: TOMLDocument, before: Recipe, reporter: Reporter) -> None:
+def renew_demonstrations(
+    home: Home, document: TOMLDocument, before: Recipe, reporter: Reporter, images: ImageRules
+) -> None:
     """Read the demonstrations of the recipe `before` again, if their file or the data has changed."""
     recipe = recipe_of(document, LABEL)
     if not before.warm_start.hash or recipe.warm_start.hash != before.warm_start.hash:
@@ -180,7 +185,7 @@ def renew_demonstrations(home: Home, document: TOMLDocument, before: Recipe, rep
         )
     elif known.was_edited or (known.train.startswith(COLUMN_PREFIX) and recipe.environment != before.environment):
         reporter.note(f"The demonstrations have changed, so {known.train} is read again.")
-        read_demonstrations(home, document, known.train, known.params, reporter)
+        read_demonstrations(home, document, known.train, known.params, reporter, images)
 
 
 def warn_of_edited_demonstrations(home: Home, recipe: Recipe, reporter: Reporter) -> None:

@@ -22,12 +22,14 @@ from p2prl.founder_code.client import RewardClient
 from p2prl.founder_code.source import column_words
 from p2prl.founder_code.tool_session import ToolSession
 from p2prl.founder_code.withheld import label
+from p2prl.models.images.marks import marks_in
 from p2prl.operations.document import recipe_of, set_needs
 from p2prl.operations.inputs.data import listed_columns, share_file, stem_of
 from p2prl.operations.inputs.data_source import recall, remember
 from p2prl.operations.inputs.stored_rows import data_file, whole_file
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
+from p2prl.records import Pixels
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import counted
@@ -94,6 +96,8 @@ async def _read_in_trial(
     values = row_columns(CanonicalFile(whole).row(0)[0])
     columns = row_columns(row)
     messages = tuple(row_messages(row, where, params["template"]))
+    marks = marks_in(json.dumps(row)) if recipe.image_files else ()
+    blanks = tuple(Pixels(*mark, bytes(3 * mark.width * mark.height)) for mark in marks)  # Only columns matter here.
     size = recipe.sampling.group_size
     read: list[str] = []
     home.create()
@@ -101,7 +105,7 @@ async def _read_in_trial(
         client = RewardClient(recipe, home, config.load(home.config_file, os.environ)[0].reward, log, has_consent=True)
         try:
             while True:
-                group = RewardInput(messages, json.dumps(columns), ("0",) * size, ((0,),) * size)
+                group = RewardInput(messages, json.dumps(columns), ("0",) * size, ((0,),) * size, images=blanks)
                 errors = await _errors(client, recipe, group, key=len(read))
                 unread = (column for column in withheld if column in values and column not in read)
                 asked = next((column for column in unread if any(label(column) in error for error in errors)), None)
@@ -138,6 +142,7 @@ def tell_what_members_get(home: Home, recipe: Recipe, reporter: Reporter) -> Non
     bundle = consent.stored_bundle(recipe, home) if recipe.has_reward_code else None
     parts = [
         sent and f"the columns {_listing(sent)}",
+        recipe.image_files and "the images, without their metadata",
         recipe.warm_start.hash and "the demonstrations",
         bundle and f"the files {bundle.listing}, with their comments",
         recipe.environment.system and "the system prompt",

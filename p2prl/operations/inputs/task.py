@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2prl.data.files import is_dataset_source
+from p2prl.data.gallery import ImageRules
 from p2prl.data.rows import find_data
 from p2prl.environments import inspection
 from p2prl.environments.registry import full_name
@@ -44,6 +45,7 @@ def make_task(
     has_reset: bool = False,
     earlier: Path | None = None,
     demonstrated: frozenset[str] = frozenset(),
+    images: ImageRules = ImageRules(),
 ) -> Task:
     """Return the task for an environment's name, or for a data set, which is converted."""
     params = checked_params(params)
@@ -74,6 +76,7 @@ def make_task(
         has_reset=has_reset,
         earlier=earlier,
         demonstrated=demonstrated,
+        images=images,
         code_words=None if reward is None else column_words(reward.bundle.files, has_reset=has_reset),
     )
     if reward is not None:

@@ -12,6 +12,7 @@ from p2prl.errors import ConfigError
 from p2prl.operations.document import editable_copy
 from p2prl.operations.inputs.data import store_data
 from p2prl.operations.inputs.data_source import recall
+from p2prl.operations.inputs.images import rules_of_run
 from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.inputs.task import kept_keys
 from p2prl.operations.reporter import Reporter
@@ -38,7 +39,8 @@ def with_test_set(
     file = RewardFile(reward) if reward else None
     has_reward = file is not None or (recipe.has_reward_code and "grader" not in params)
     params = _task_params(home, recipe, keeps_grader=not has_reward and "grader" not in params) | params
-    convert = partial(store_data, home, "", reporter=reporter, test=data, has_reward=has_reward)
+    images = rules_of_run(home, recipe)
+    convert = partial(store_data, home, "", reporter=reporter, test=data, has_reward=has_reward, images=images)
     template = str(recipe.environment.params.get("template", ""))
     has_reset = recipe.tools.rows_are_tasks
     try:

@@ -2,6 +2,7 @@
 import { html, nothing } from './vendor/lit-html.js';
 import { count, number } from './words.js';
 import { picture } from './picture.js';
+import { promptOf } from './prompt.js';
 
 const ORDERS = ['newest', 'best', 'worst'];
 const MORE = 8;
@@ -140,7 +141,7 @@ function group({ version, name, reward_mean: mean, shown }, swarm, title) {
           <code>${version}</code>, by ${name}
         </span>
       </h2>
-      <pre>${shown.prompt}</pre>
+      ${promptOf(shown.prompt)}
       ${shown.error ? html`<p class="bad">${shown.error}</p>` : nothing}
       <ul class="completions">
         ${distinct(shown.answers).map(completion)}

@@ -1,5 +1,6 @@
 // The node view: its state and controls first, then what it gives and takes, and its swarm.
 import { html, nothing } from './vendor/lit-html.js';
+import { promptOf } from './prompt.js';
 import { detailOf, textOf } from './answers.js';
 import { chooser, openChooser, outcome } from './controls.js';
 import { invitation, inviteButton } from './invite.js';
@@ -286,7 +287,7 @@ function example(group) {
   return html`
     <section id="example">
       <h2>A prompt that the model trained on</h2>
-      <pre>${group.shown.prompt}</pre>
+      ${promptOf(group.shown.prompt)}
       <ul class="completions">
         ${shown.map(completion)}
       </ul>
@@ -307,7 +308,7 @@ function achievement({ status: { given }, improvement }) {
     <p class="dim">
       Of ${count(shown.num_prompts, 'test task')}, this one has improved most. These are the weakest attempts.
     </p>
-    <pre>${shown.prompt}</pre>
+    ${promptOf(shown.prompt)}
     <ul class="completions">
       ${completion('Before', shown.before_step, shown.before, shown.before_reward)}
       ${completion('Now', shown.after_step, shown.after, shown.after_reward)}

@@ -1,5 +1,6 @@
 // How a run of this home has gone. The texts of models and peers go through text bindings only.
 import { html, nothing } from './vendor/lit-html.js';
+import { promptOf } from './prompt.js';
 import { number, options, percent, reward, sentence, table, withCommands } from './words.js';
 
 const CHANGES = [
@@ -66,7 +67,7 @@ const completion = (each) => html`
 const example = ({ prompt, before, after }) => html`
   <section class="group">
     <h2>Before and after</h2>
-    <pre>${prompt}</pre>
+    ${promptOf(prompt)}
     <ul class="completions">
       ${[before, after].map(completion)}
     </ul>
