@@ -88,8 +88,8 @@ class DemonstrationRow:
             return None
         value = lookup(self._columns, name)
         try:
-            return float({"false": 0, "true": 1}.get(str(value).strip().lower(), value))
-        except (TypeError, ValueError, OverflowError):
+            return float({"false": "0", "true": "1"}.get(text := str(value).strip().lower(), text))
+        except ValueError:
             return None
 
     @property

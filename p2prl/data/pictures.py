@@ -44,7 +44,7 @@ def _as_seen(content: bytes, max_pixels: int) -> tuple[Image.Image, bool]:
         is_scaled = size != image.size
         image.draft(None, (2 * size[0], 2 * size[1]))  # A large JPEG is then decoded much faster.
         shown = ImageOps.exif_transpose(image)
-        size = size if shown.size == image.size else size[::-1]
+        size = size if shown.size == image.size else (size[1], size[0])
         plain = _in_srgb(shown).resize(size, Image.Resampling.LANCZOS)
     except UnidentifiedImageError:
         raise ConfigError(f"is damaged, or none of {', '.join(FORMATS)}; convert or replace it") from None

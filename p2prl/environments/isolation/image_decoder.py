@@ -28,7 +28,7 @@ def confined_decoder(*, gives_rgb: bool = False) -> Iterator[Normalise]:
         ours, theirs = socket.socketpair()
         with theirs:
             command = (sys.executable, "-P", "-m", __name__, *["rgb"] * gives_rgb)
-            child = stack.enter_context(subprocess.Popen(command, stdin=theirs, stderr=subprocess.DEVNULL))
+            child = stack.enter_context(subprocess.Popen(command, stdin=theirs.fileno(), stderr=subprocess.DEVNULL))
         stack.callback(child.kill)
         return BlockingPipe(stack.enter_context(ours), Reply)
 

@@ -174,9 +174,24 @@ def test_a_call_in_tags_is_a_call_where_tools_are_offered_although_no_result_fol
     assert read({"messages": [USER, reply]}).completion == [reply]
 
 
-def test_a_row_that_earned_nothing_is_named():
-    assert "reward of 0" in remarks_on({"messages": [USER, REPLY], "reward": 0})
-    assert not remarks_on({"messages": [USER, REPLY], "reward": 1})
+@pytest.mark.parametrize(
+    ("mark", "why"),
+    [
+        ({"reward": 0}, "reward of 0"),
+        ({"Reward": "-0.5"}, "reward of 0"),
+        ({"weight": 0}, "weight of 0"),
+        ({"weight": False}, "weight of 0"),
+        ({"weight": 0.5, "reward": 1}, ""),
+        ({"weight": None, "reward": "high"}, ""),
+    ],
+)
+def test_a_row_without_weight_or_reward_is_rejected(mark, why):
+    rejection = row_of({"messages": [USER, REPLY]} | mark).rejection()
+    assert why in rejection and bool(why) == bool(rejection)
+
+
+def test_a_weight_that_the_task_asks_for_rejects_nothing():
+    assert not DemonstrationRow({"question": "How heavy?", "weight": 0}, TaskColumns(answer="weight")).rejection()
 
 
 def test_only_a_graders_list_of_right_answers_is_cut_and_that_is_said():

@@ -5,6 +5,7 @@ import json
 import pyarrow
 import pyarrow.parquet
 import pytest
+from PIL import Image
 
 from p2prl.api.recipes import make_recipe
 from p2prl.data.convert import ConvertOptions, convert
@@ -102,8 +103,8 @@ def test_a_files_name_can_be_text(tmp_path, columns, options):
 
 
 def test_make_recipe_refuses_images_in_memory(tmp_path):
-    picture = type("Image", (), {"__module__": "PIL.Image"})()
-    with pytest.raises(ConfigError, match='"images": "drop"'):
+    picture = Image.new("RGB", (4, 4))
+    with pytest.raises(ConfigError, match=r"reads only text.*images=drop"):
         make_recipe("mine", model="builtin:addition", train=[ROW | {"image": picture}], folder=tmp_path, home=tmp_path)
 
 
