@@ -501,6 +501,7 @@ class StepInput(msgspec.Struct, frozen=True):
     rate_share: float = 1.0  # Recoveries from collapses have left this share of the learning rate.
     # This is of the whole step before screening, from 0 to 1. None means of `groups`. 0 prevents exploring.
     mean_reward: float | None = None
+    images: dict[int, tuple[Hash, ...]] = {}  # by prompt index; see `learner/images.py`
 
 
 class StepReport(msgspec.Struct, frozen=True):

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from p2prl.config import NodeConfig
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
-from p2prl.core.ports import ChildPort
+from p2prl.core.ports import ChildPort, EnvironmentPort
+from p2prl.learner.images import with_images
 from p2prl.learning_signal import EqualRewards
 from p2prl.models.lora_rule import targets_warning
 from p2prl.recipe import Recipe
@@ -44,7 +45,11 @@ class TrainerClient:
         threads: int,
         gpu_lock: GpuLock,
         kl_reference: Callable[[], Awaitable[Path | None]],
+        environment: EnvironmentPort,
     ) -> None:
+        self._send = with_images(
+            lambda make: process.request(make, timeout_s=STEP_TIMEOUT_S), environment, context.recipe
+        )
         self._kl_reference = kl_reference
         self._context = context
         self._versions = versions
@@ -119,7 +124,7 @@ class TrainerClient:
     async def request(self, make: Callable[[int], protocol.Request]) -> protocol.Reply:
         """Send the request that `make` builds from an id. Raises P2prlError if it fails or the process ends."""
         try:
-            reply = await self._process.request(make, timeout_s=STEP_TIMEOUT_S)
+            reply = await self._send(make)
         except ChildDied as error:
             self._got_sigkill = error.killed
             raise

@@ -8,7 +8,7 @@ Where `recipe try` has made the same steps on this machine, the leader publishes
 import asyncio
 import math
 import shutil
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -20,6 +20,7 @@ from p2prl.core.ports import EnvironmentPort
 from p2prl.errors import LearnerError, OutOfMemory, P2prlError
 from p2prl.leadership.store import Leadership
 from p2prl.learner.demonstrations import encode_demonstrations, left_out
+from p2prl.learner.images import Request
 from p2prl.learner.trainer_client import TrainerClient
 from p2prl.learner.tried_warm_starts import Imitation, TriedWarmStart
 from p2prl.recipe import Recipe
@@ -30,7 +31,6 @@ from p2prl.telemetry.status import WarmStartProgress
 from p2prl.trainer import protocol
 
 LOG_INTERVAL_S = 30.0
-Request = Callable[[Callable[[int], protocol.Request]], Awaitable[protocol.Reply]]
 
 
 def imitation_requests(

@@ -6,7 +6,7 @@ that mixes tokens in any other way fails the probes (comparisons with plain tran
 """
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, NamedTuple, Protocol
 
@@ -31,6 +31,16 @@ class PackedAttention(Protocol):
     def __call__(self, layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         """Return the attention's output. All four tensors are [tokens, heads, head_dim]."""
         ...
+
+
+# This is given a layer's keys and values [tokens, heads, head_dim], in a pass with the model's own attention.
+Recorder = Callable[[AttentionLayer, Tensor, Tensor], None]
+
+
+def recording(record: Recorder) -> dict[str, Any]:
+    """Return the arguments with which a pass over one row calls `record`. Checkpointed layers would keep no cache."""
+    _install()
+    return {"attention_recorder": record, "logits_to_keep": 1}
 
 
 def may_pack(module: Any) -> bool:
@@ -109,9 +119,15 @@ def _install() -> None:
         layer: Any, query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any
     ) -> tuple[Tensor, None]:
         packed: PackedAttention | None = kwargs.get("packed_attention")
+        record: Recorder | None = kwargs.pop("attention_recorder", None)
+
+        def by_token(*tensors: Tensor) -> list[Tensor]:
+            return [tensor.squeeze(0).transpose(0, 1).to(value.dtype) for tensor in tensors]
+
+        if record is not None:
+            record(_describe(layer, kwargs), *by_token(key, value))
         if packed is None:
             return plain(layer, query, key, value, *args, **kwargs)
-        by_token = (tensor.squeeze(0).transpose(0, 1).to(value.dtype) for tensor in (query, key, value))
-        return packed(_describe(layer, kwargs), *by_token).contiguous()[None], None
+        return packed(_describe(layer, kwargs), *by_token(query, key, value)).contiguous()[None], None
 
     AttentionInterface.register("sdpa", forward)

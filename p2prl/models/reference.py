@@ -14,11 +14,13 @@ from torch.nn.utils.parametrize import register_parametrization
 
 from p2prl.models.architecture import read_config, stored_buffers, without_weights
 from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.models.images.processor import ImageProcessor, as_picture
 from p2prl.models.load import ModelFiles
 from p2prl.models.lora import find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.tensor_cores import tiled_linear
 from p2prl.models.tensors import map_state
+from p2prl.records import Pixels
 
 PROMPT_LENGTHS = (24, 19)  # unequal, so that a batch is padded; long enough for the trainer to share a prompt
 NUM_NEW_TOKENS = 8
@@ -40,6 +42,14 @@ def probe_prompts(folder: Path) -> list[list[int]]:
             ids = []
         prompts.append([*ids, *(index % 8 for index in range(length))][:length])  # padded with low ids if too short
     return prompts
+
+
+def probe_image(processor: ImageProcessor, text: Sequence[int]) -> tuple[list[int], Pixels]:
+    """Return a prompt that has an image before this text, and the image: gradients of colour, wider than high."""
+    width, height = 96, 64
+    rgb = bytes(value for y in range(height) for x in range(width) for value in (2 * x, 4 * y, 255 * (x > y)))
+    image = Pixels(hash=bytes(32), width=width, height=height, rgb=rgb)
+    return [*processor.process([as_picture(image)], "np")["input_ids"][0].tolist(), *text], image
 
 
 class PlainModel:
@@ -74,6 +84,20 @@ class PlainModel:
     def all_logprobs(self, rows: Sequence[Row]) -> Tensor:
         """Do the same for several rows in one pass, which reads and merges each weight once."""
         return _logprobs(self._module, rows)
+
+    @torch.no_grad()
+    def image_logprobs(
+        self, processor: ImageProcessor, image: Pixels, prompt: Sequence[int], completion: Sequence[int]
+    ) -> Tensor:
+        """Like `logprobs`, for the result of `probe_image`. They end at a sampled image token, which it can't read."""
+        token_id = self._module.config.image_token_id
+        completion = completion[: [*completion, token_id].index(token_id) + 1]
+        ids = torch.tensor([[*prompt, *completion[:-1]]])
+        inputs = dict(processor.process([as_picture(image)], "pt"), input_ids=ids, attention_mask=None)
+        if processor.family.token_types:
+            inputs[processor.family.token_types] = (ids == token_id).long()
+        logits = self._module(**inputs, use_cache=False, logits_to_keep=len(completion)).logits[0]
+        return logits.log_softmax(-1).gather(1, torch.tensor(completion)[:, None])[:, 0]
 
 
 def completion_logprobs(module: Any, prompt: Sequence[int], completion: Sequence[int]) -> Tensor:

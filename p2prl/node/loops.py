@@ -275,7 +275,9 @@ class Loops:
         committee = Committee(context, peers, versions, leadership, suspicion)
         standby = Standby(context, versions, leadership)
         process = self._ports.trainer
-        trainer = TrainerClient(context, versions, process, self._threads, self._gpu_lock, self._reference.provide)
+        trainer = TrainerClient(
+            context, versions, process, self._threads, self._gpu_lock, self._reference.provide, self._ports.environment
+        )
         self.learner = LearnerLoop(
             context,
             versions,

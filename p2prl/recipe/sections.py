@@ -28,6 +28,7 @@ from p2prl.records import (
     EXACT_TEXT,
     IMAGES,
     MAX_COMMITTEE,
+    MAX_IMAGES,
     MAX_REWARD_FUNCTIONS,
     MAX_STORED_PIXELS,
     NO_TEMPLATE_OPTIONS,
@@ -67,6 +68,11 @@ class ImagesSection(Section):
     """The settings in the model's processor_config.json that decide on an image's tokens."""
     image_processor: Params = {}
     """The settings of the model's preprocessor_config.json, like `do_image_splitting`."""
+
+    @property
+    def per_message(self) -> int:
+        """So many decoded images fit into one message to a child process. Those of one prompt always do."""
+        return max(MAX_IMAGES, 2**26 // (3 * max(1, self.max_pixels)))
 
 
 class ModelSection(Section):

@@ -16,13 +16,14 @@ import msgspec
 
 from p2prl.errors import EngineError
 from p2prl.groups.prompt_assignment import Numbers
-from p2prl.records import Completion, Sampling, Segment, Version
+from p2prl.records import Completion, Pixels, Sampling, Segment, Version
 
 ANY_LENGTH = 2**31
 MAX_VERSIONS = 64  # A `records.Group` names at most this many, so weight updates wait once a request has used them.
 
 # Called by the engine between forward passes. The argument says whether the callback may call `load`.
 Between = Callable[[bool], None]
+Images = Sequence[Pixels]  # of one prompt, in its order
 
 
 def nothing_between(may_load: bool) -> None:
@@ -82,6 +83,8 @@ class Engine(Protocol):
         `numbers` are the seeded random streams of verifiable sampling. With them, `seed` is ignored and tokens are chosen
         by `models.inverse_cdf`. `numbers[p]` is for the first completion of prompt `p`; `numbers_of_row` derives the
         others.
+
+        With a recipe that has images, there is a further keyword `images`: the `Images` of each prompt.
 
         If `between` calls `load`, the KV cache is rebuilt, so that later tokens depend only on the new weights. `token_ids`
         includes the stop token if one was sampled. `logprobs` are those of the distribution actually sampled from.

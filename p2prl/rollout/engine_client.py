@@ -27,7 +27,7 @@ from p2prl.models.lora_rule import lora_of
 from p2prl.planning.engine import Plan, Wish, after_kill
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
-from p2prl.records import Tokens, Version
+from p2prl.records import Pixels, Tokens, Version
 from p2prl.rollout import messages
 from p2prl.rollout.shortage import Shortage
 from p2prl.runtime.accelerator import VISIBLE, gpus
@@ -166,6 +166,7 @@ class EngineClient:
             engine=self._choice.engine,
             compiles=self._choice.compiles,
             lora=lora_of(recipe),
+            images=recipe.model.image_settings,
             device="cuda" if self.plan.device == "cuda" else "auto",
             dtype=config.dtype,
             group_size=recipe.sampling.max_group_size,
@@ -314,11 +315,23 @@ class EngineClient:
         num_completions: int,
         seed: int,
         numbers: Sequence[Numbers] = (),
+        images: Sequence[Sequence[Pixels]] = (),
     ) -> messages.Generated | messages.Outdated:
+        """`images` has those of each prompt, if any has some."""
         began = _now()
+        hashes = tuple(tuple(image.hash for image in own) for own in images)
+        pixels = tuple({image.hash: image for own in images for image in own}.values())
         reply = await self._request(
             lambda request_id: messages.Generate(
-                request_id, version, tuple(prompts), num_completions, self._sampling, seed, tuple(numbers)
+                request_id,
+                version,
+                tuple(prompts),
+                num_completions,
+                self._sampling,
+                seed,
+                tuple(numbers),
+                hashes,
+                pixels,
             ),
             timeout_s=SILENCE_TIMEOUT_S,
         )

@@ -132,7 +132,13 @@ class Server:
             return
         try:
             engine.submit(
-                request.id, request.prompts, request.num_answers, request.sampling, request.seed, request.numbers
+                request.id,
+                request.prompts,
+                request.num_answers,
+                request.sampling,
+                request.seed,
+                request.numbers,
+                **request.image_argument,
             )
         except Exception as error:  # noqa: BLE001  # the user needs the reason
             self._pipe.send(messages.Failed(_reason(error), request.id, kind=kind_of(error)))
@@ -193,7 +199,13 @@ class Server:
         extra_args = {"numbers": request.numbers} if request.numbers else {}
         between = partial(self._between, request.id)
         sampled = engine.generate(
-            request.prompts, request.num_answers, request.sampling, request.seed, between, **extra_args
+            request.prompts,
+            request.num_answers,
+            request.sampling,
+            request.seed,
+            between,
+            **extra_args,
+            **request.image_argument,
         )
         return self._generated(request.id, sampled, started)
 

@@ -35,7 +35,7 @@ from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.prompt_assignment import Numbers, prompt_index, sampling_key
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, Version
-from p2prl.rollout.engine import MAX_VERSIONS
+from p2prl.rollout.engine import MAX_VERSIONS, Images
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.messages import Outdated, Ready
 from p2prl.rollout.open_episodes import OpenEpisodes
@@ -308,6 +308,10 @@ class Sampler:
                 if skipped:
                     counters = [counter for counter in counters if counter not in skipped]
                     continue
+                # The prompts whose images don't fit into the same message come in a further batch.
+                totals = itertools.accumulate(len(prompt.images) for prompt in prompts)
+                prompts = prompts[: sum(total <= self._recipe.model.images.per_message for total in totals)]
+                choices = choices[: len(prompts)]
                 size = choices[0].num_completions or num_completions
                 turns, versions, wall_s = await self._first_turns(choices, prompts, size, version, seeds)
                 groups = [
@@ -335,10 +339,17 @@ class Sampler:
         """
         ids = [prompt.token_ids for prompt in prompts]
         numbers = [Numbers(choice.key) for choice in choices if choice.key]
-        sampled = await self._engine.generate(version, ids, size, next(seeds), numbers)
+        sampled = await self._engine.generate(version, ids, size, next(seeds), numbers, await self._images(prompts))
         if isinstance(sampled, Outdated):
             return [()] * len(prompts), (sampled.version,), 0.0
         return sampled.completions, sampled.versions, sampled.wall_s
+
+    async def _images(self, prompts: Sequence[Prompt]) -> list[Images]:
+        hashes = [*{name for prompt in prompts for name in prompt.images}]
+        if not hashes:
+            return []
+        by_hash = dict(zip(hashes, await self._environment.pixels(hashes), strict=True))
+        return [[by_hash[name] for name in prompt.images] for prompt in prompts]
 
     async def _prompts(self, choices: Sequence[PromptChoice], episodes: OpenEpisodes) -> Sequence[Prompt]:
         if episodes.by_counter:
@@ -431,7 +442,8 @@ class Sampler:
             while pending:  # Requests that had not started when the weights changed are sent again.
                 ids = [rollout.prompt.token_ids + rollout.completion.token_ids for rollout in pending]
                 numbers = [stream for rollout in pending for stream in rollout.next_numbers]
-                sampled = await self._engine.generate(version, ids, 1, next(seeds), numbers)
+                images = await self._images([rollout.prompt for rollout in pending])
+                sampled = await self._engine.generate(version, ids, 1, next(seeds), numbers, images)
                 if isinstance(sampled, Outdated):
                     version = sampled.version
                     continue

@@ -4,12 +4,14 @@
 A `Load` or a `Sleep` overtakes waiting `Generate`s, and takes effect between two tokens of running ones.
 """
 
+from typing import Any
+
 import msgspec
 
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.lora_rule import Lora
 from p2prl.planning.engine import Plan, Wish
-from p2prl.records import Completion, Sampling, Tokens, Version
+from p2prl.records import Completion, Hash, Pixels, Sampling, Tokens, Version
 from p2prl.rollout.engine import ANY_LENGTH, Drawn
 from p2prl.runtime.failure import FailureKind
 
@@ -19,7 +21,7 @@ class Setup(Wish, frozen=True, tag=True):
 
     `lora`: set if versions are LoRA adapters, None if they are full weights. `device`: "cuda" fails if the GPU is gone.
     `stop`: the stop strings of every request. `sleeps`: whether the daemon will send `Sleep`.
-    `compiles`: whether transformers may compile its step.
+    `compiles`: whether transformers may compile its step. `images`: the recipe's `image_settings`.
     """
 
     source: str
@@ -32,6 +34,7 @@ class Setup(Wish, frozen=True, tag=True):
     stop: tuple[str, ...] = ()
     sleeps: bool = False
     compiles: bool = True
+    images: dict[str, Any] = {}
 
 
 class Load(msgspec.Struct, frozen=True, tag=True):
@@ -52,7 +55,8 @@ class Generate(msgspec.Struct, frozen=True, tag=True):
     """Sample `num_answers` completions of each prompt.
 
     Nothing starts unless `version` is loaded, since the prompts were chosen for it. `numbers`: the random streams of
-    verifiable sampling, see `engine.Engine.generate`.
+    verifiable sampling, see `engine.Engine.generate`. `images` names those of each prompt, if any has some, and
+    `pixels` has each of them once.
     """
 
     id: int
@@ -62,6 +66,14 @@ class Generate(msgspec.Struct, frozen=True, tag=True):
     sampling: Sampling
     seed: int
     numbers: tuple[Numbers, ...] = ()
+    images: tuple[tuple[Hash, ...], ...] = ()
+    pixels: tuple[Pixels, ...] = ()
+
+    @property
+    def image_argument(self) -> dict[str, Any]:
+        """The keyword that gives an engine the images. Engines of other packages need not know it."""
+        by_hash = {image.hash: image for image in self.pixels}
+        return {"images": [[by_hash[name] for name in names] for names in self.images]} if by_hash else {}
 
 
 class Probe(msgspec.Struct, frozen=True, tag=True):

@@ -10,10 +10,12 @@ import gc
 from array import array
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from p2prl.errors import EngineError
+from p2prl.models.images.processor import ImageProcessor
 from p2prl.models.load import ModelFiles
-from p2prl.models.reference import NUM_NEW_TOKENS, PlainModel, probe_prompts
+from p2prl.models.reference import NUM_NEW_TOKENS, PlainModel, probe_image, probe_prompts
 from p2prl.records import Completion, Sampling
 from p2prl.rollout.engine import Engine
 from p2prl.rollout.messages import Probe, Probed, Setup
@@ -35,17 +37,31 @@ class Prober:
         # Temperature 1, without top-p and top-k.
         self.sampling = Sampling(1.0, 1.0, 0, min(NUM_NEW_TOKENS, context // 2), setup.stop)
         self.prompts = [prompt[: context - self.sampling.max_new_tokens] for prompt in probe_prompts(files.folder)]
+        self._processor = ImageProcessor(files.folder, setup.images) if setup.images else None
+        self.image_argument: dict[str, Any] = {}  # as in `Generate`
+        if self._processor:
+            prompt, self._image = probe_image(self._processor, self.prompts[0])
+            self.image_argument = {"images": [*([] for _ in self.prompts), [self._image]]}
+            self.prompts.append(prompt)
 
     def gap(self, request: Probe, completions: Sequence[Sequence[Completion]]) -> float:
         """Return the mean difference from the reference's log-probs. Raises EngineError if rounding can't explain it."""
         reference = PlainModel(self._files, Path(request.path), self._lora if request.version.step else None)
         rows = [(prompt, each) for prompt, group in zip(self.prompts, completions, strict=True) for each in group]
+        with_image = rows[-NUM_COMPLETIONS:] if self._processor else []
+        rows = rows[: len(rows) - len(with_image)]
         wanted = reference.all_logprobs([(prompt, completion.token_ids) for prompt, completion in rows]).tolist()
         sampled = array("f", b"".join(completion.logprobs for _, completion in rows))
         gaps = [abs(got - want) for got, want in zip(sampled, wanted, strict=True)]
+        gap = sum(gaps) / len(gaps)
+        if self._processor:  # This has a mean of its own, so that the text can't hide a fault.
+            prompt, completion = with_image[0]
+            wanted = reference.image_logprobs(self._processor, self._image, prompt, completion.token_ids)
+            gap = max(
+                gap, float((wanted - wanted.new_tensor(array("f", completion.logprobs))[: len(wanted)]).abs().mean())
+            )
         del reference
         gc.collect()  # The reference is part of a cycle, and keeps the weights file mapped.
-        gap = sum(gaps) / len(gaps)
         if not gap <= self._tolerance:
             raise EngineError(f"its log-probs differ from plain transformers by {gap:.2g} in the mean")
         return gap
@@ -56,7 +72,7 @@ class Prober:
         # An engine of another package need not inherit from `Engine`.
         for switched_off in getattr(engine, "configurations", lambda: [""])():
             try:
-                sampled = engine.generate(self.prompts, NUM_COMPLETIONS, self.sampling, seed=0)
+                sampled = engine.generate(self.prompts, NUM_COMPLETIONS, self.sampling, seed=0, **self.image_argument)
                 gap = self.gap(request, sampled.completions)
             except Exception as error:  # noqa: BLE001  # model code raises errors of every kind
                 text = str(error) if isinstance(error, EngineError) else f"{type(error).__name__}: {error}"

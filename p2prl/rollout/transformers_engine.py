@@ -24,6 +24,8 @@ from torch import Tensor
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.attention import keep_attention_fused
+from p2prl.models.images.processor import ImageProcessor
+from p2prl.models.images.tower import ImageTower
 from p2prl.models.load import load_mapped, load_module, prepare
 from p2prl.models.packed_attention import may_pack
 from p2prl.models.stop_strings import StopStrings, load_stop_strings
@@ -42,6 +44,7 @@ from p2prl.rollout.engine import (
     Between,
     Drawn,
     Engine,
+    Images,
     check_request,
     nothing_between,
 )
@@ -106,6 +109,7 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
         may_compile=setup.compiles,
         has_short_completions=setup.max_new_tokens <= SHORT_TOKENS,
         may_pack_weights=setup.max_new_tokens >= MIN_PACKED_TOKENS,
+        processor=ImageProcessor(files.folder, setup.images) if setup.images and files.folder else None,
     )
 
 
@@ -123,11 +127,13 @@ class TransformersEngine(Engine):
         may_compile: bool = True,
         has_short_completions: bool = False,
         may_pack_weights: bool = True,
+        processor: ImageProcessor | None = None,
     ) -> None:
         """Only an engine that `is_probed` before its first request compiles its step or packs its weights."""
         self._weights = weights
         self._device = weights.device
         self._module: Any = weights.module.eval().requires_grad_(False)
+        self._tower = ImageTower(self._module, processor) if processor else None
         head = self._head = self._module.get_output_embeddings()
         if type(head) is torch.nn.Linear and head.weight.dtype == torch.bfloat16:
             head.forward = MethodType(float32_logits, head)
@@ -168,7 +174,7 @@ class TransformersEngine(Engine):
         self._is_probing = True
         yield ""
         self._weights.unpack()
-        fallbacks = list(CONFIGURATIONS)
+        fallbacks = [each for each in CONFIGURATIONS if each.slots or self._tower is None]  # Only slots take images.
         for shortcuts in fallbacks[fallbacks.index(original) + 1 :] if original in fallbacks else fallbacks:
             self._shortcuts = shortcuts
             yield CONFIGURATIONS[shortcuts]
@@ -215,9 +221,10 @@ class TransformersEngine(Engine):
         seed: int,
         between: Between = nothing_between,
         numbers: Sequence[Numbers] = (),
+        images: Sequence[Images] = (),
     ) -> Drawn:
         assert not self._requests, "their results would be lost"
-        self.submit(0, prompts, num_answers, sampling, seed, numbers)
+        self.submit(0, prompts, num_answers, sampling, seed, numbers, images)
         while not (ended := self.step(between)):
             pass
         return ended[0]
@@ -230,6 +237,7 @@ class TransformersEngine(Engine):
         sampling: Sampling,
         seed: int,
         numbers: Sequence[Numbers] = (),
+        images: Sequence[Images] = (),
     ) -> None:
         version = self.version
         if version is None:
@@ -241,8 +249,10 @@ class TransformersEngine(Engine):
                 f"a prompt of {longest} tokens and a completion of {sampling.max_new_tokens} are over the {self.context} "
                 "that this model was made for; run a recipe with shorter ones"
             )
+        if any(images) and not (self._tower and self._shortcuts.slots):
+            raise EngineError("this engine can't read images without continuous batching; use vLLM, or another model")
         request = Request(id, len(prompts), sampling, version)
-        self._waiting += pending_groups(request, prompts, num_answers, seed, numbers)
+        self._waiting += pending_groups(request, prompts, num_answers, seed, numbers, images)
         self._requests.append(request)
 
     def step(self, between: Between) -> dict[int, Drawn]:
@@ -341,7 +351,9 @@ class TransformersEngine(Engine):
         if self._shortcuts.slots:
             compiled = self._compiled if self._shortcuts.compiles else None
             shape = CacheShape(num_slots, max_length)
-            return SlotDecoder(self._module, self._device, shape, prefill_tokens=budget, compiled=compiled)
+            return SlotDecoder(
+                self._module, self._device, shape, prefill_tokens=budget, compiled=compiled, tower=self._tower
+            )
         return PaddedDecoder(
             self._module,
             self._device,

@@ -133,7 +133,8 @@ def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tens
     row = row.to(device)
     chunks = list[Tensor]()
     tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
-    for part, logprobs in policy.head.distributions(policy.completion_states(ids, row, position), tokens):
+    states = policy.completion_states(ids, row, position, images=rows.images_of(picked))
+    for part, logprobs in policy.head.distributions(states, tokens):
         logp = logprobs.gather(1, tokens.ids[part, None])[:, 0]
         chunks.append(torch.stack([*inverse_cdf.interval(logprobs, tokens.ids[part]), logp]))
     return torch.cat(chunks, 1).cpu()

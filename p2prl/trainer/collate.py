@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from p2prl.objectives.batch import Batch
-from p2prl.records import Completion
+from p2prl.records import Completion, Hash
 from p2prl.step_records import REWARD_REACH, StepInput
 from p2prl.trainer.packing import packed_micro_batches
 from p2prl.trainer.shared_prompt import cheaper_micro_batches
@@ -39,6 +39,20 @@ class Rows:
     num_dropped: int  # This many completions were left out because they contradict themselves.
     # This has the relative sampling probability of each group's prompt.
     chances: dict[int, float] = field(default_factory=dict)
+    images: dict[int, tuple[Hash, ...]] = field(default_factory=dict)  # of each group that has some
+
+    def images_of(self, picked: Tensor) -> tuple[Hash, ...]:
+        """Return the images of a micro-batch, which all its rows share."""
+        return self.images.get(int(self.batch.group[picked[0]]), ()) if self.images else ()
+
+    def by_images(self) -> list["Rows"]:
+        """Split the rows into those that may share a micro-batch: a group with images, or all those without."""
+        if not self.images:
+            return [self]
+        group = self.batch.group
+        has_images = torch.isin(group, torch.tensor([*self.images]))
+        with_images = group[has_images & self.batch.live].unique()
+        return [self.only(~has_images), *(self.only(group == name) for name in with_images)]
 
     def only(self, chosen: Tensor) -> "Rows":
         """Return the rows without the completions that are not `chosen` (bool [B]); statistics are still those of all."""
@@ -130,6 +144,12 @@ def collate(step: StepInput, max_age: int) -> Rows:
         batch=batch.prepare(),
         num_dropped=sum(len(group.trajectories) for group in step.groups) - len(rows),
         chances={number: step.chances.get(name, 1.0) for number, name in enumerate(step.group_ids)},
+        images={
+            number: step.images[group.prompt_index]
+            for number, group in enumerate(step.groups)
+            # `learner/oversized.py` leaves a single token of a prompt.
+            if step.images.get(group.prompt_index) and len(group.prompt_ids) > 1
+        },
     )
 
 

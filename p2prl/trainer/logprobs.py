@@ -40,7 +40,8 @@ def token_logprobs(
     row, offset = batch.mask.nonzero(as_tuple=True)
     position = rows.prompt_length[picked].to(device)[row] + offset
     tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
-    chosen, entropy = policy.head.logprobs(policy.completion_states(ids, row, position, prefix), tokens)
+    states = policy.completion_states(ids, row, position, prefix, rows.images_of(picked))
+    chosen, entropy = policy.head.logprobs(states, tokens)
     empty = torch.zeros(batch.mask.shape, dtype=torch.float32, device=device)
     return TokenLogprobs(empty.index_put((row, offset), chosen), empty.index_put((row, offset), entropy))
 

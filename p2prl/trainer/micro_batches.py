@@ -47,8 +47,10 @@ def split_groups(policy: Policy, rows: Rows, budget: int) -> Iterator[list[Micro
         pieces = policy.micro_batches(rows.only(in_group), max(budget, int(length * (1 + MIN_ROOM))))
         prefix = None
         if len(pieces) > 1 and length >= MIN_PROMPT:
+            images = policy.encode(rows.images_of(pieces[0]))
+            ids = rows.ids[pieces[0][0], : length - 1].tolist()
             with policy.computing():  # The last token stays with the completions, since it predicts their first.
-                prefix = SharedPrefix(policy.module, rows.ids[pieces[0][0], : length - 1].tolist(), policy.device)
+                prefix = SharedPrefix(policy.module, ids, policy.device, images)
         yield [MicroBatch(picked, prefix=prefix) for picked in pieces]
         if prefix is not None:
             prefix.finish()

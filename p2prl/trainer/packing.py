@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from p2prl.models.images.tower import EncodedImages, forward_with_images
 from p2prl.models.packed_attention import (
     AttentionLayer,
     as_bias,
@@ -24,6 +25,7 @@ from p2prl.models.packed_attention import (
     causal_mask,
     common_prefix_length,
     packed_logits,
+    recording,
 )
 
 BLOCK_TOKENS = 128  # Short branches share one masked attention call up to this size; its cost is quadratic.
@@ -46,25 +48,45 @@ def packed_micro_batches(sequences: Sequence[list[int]], budget: int) -> list[li
 
 
 class SharedPrefix:
-    """Tokens that begin all sequences of several micro-batches. They run once, and keep their keys and values."""
+    """Tokens that begin all sequences of several micro-batches. They run once, and keep their keys and values.
 
-    def __init__(self, module: nn.Module, ids: list[int], device: torch.device) -> None:
+    A prompt's `images` always lie in a prefix, and may `shift` the positions after it. Unless the prefix `is_detached`, it
+    serves one micro-batch, whose backward pass goes through it.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        ids: list[int],
+        device: torch.device,
+        images: EncodedImages | None = None,
+        *,
+        is_detached: bool = True,
+    ) -> None:
         self.length = len(ids)
+        self.shift = 0
         tree = PrefixTree([ids], device)
         computed: dict[int, Tensor] = {}
         is_recording = True  # This is false when a checkpointed layer runs again.
 
-        def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        def record(layer: AttentionLayer, key: Tensor, value: Tensor) -> None:
             if is_recording:
                 computed[2 * layer.number] = key
                 computed[2 * layer.number + 1] = value
+
+        def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+            record(layer, key, value)
             return tree.attend(layer, query, key, value)
 
-        packed_logits(module, tree.ids, tree.positions, tree.ids[:0], attention)
+        if images is None:
+            packed_logits(module, tree.ids, tree.positions, tree.ids[:0], attention)
+        else:
+            _, self.shift = forward_with_images(module, tree.ids[None], images, **recording(record))
         is_recording = False
         # The micro-batches' backward passes end at detached copies, in which their gradients add up.
         self._pairs = {
-            name: (each, each.detach().requires_grad_(each.requires_grad)) for name, each in computed.items()
+            name: (each, each.detach().requires_grad_(each.requires_grad) if is_detached else each)
+            for name, each in computed.items()
         }
         computed.clear()  # A checkpoint's graph holds `attention`, and would keep itself alive.
 
@@ -92,7 +114,8 @@ def packed_states(
     tree = PrefixTree([row[:length] for row, length in zip(ids.tolist(), lengths, strict=True)], ids.device, prefix)
     wanted = torch.tensor([tree.paths[row][position - 1] for row, position in targets], device=ids.device)
     first = prefix.length if prefix else 0
-    return packed_logits(module, tree.ids[first:], tree.positions[first:], wanted - first, tree.attend)
+    shifted = tree.positions[first:] + (prefix.shift if prefix else 0)
+    return packed_logits(module, tree.ids[first:], shifted, wanted - first, tree.attend)
 
 
 def _depth_first(sequences: Sequence[list[int]]) -> Iterator[tuple[int, int]]:

@@ -152,7 +152,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
             others.check_replies(reply)
         pipe.send(reply)
         # The next step would have to fault all of its memory in again, which takes a sixth of a small one.
-        is_in_step = isinstance(request, protocol.OnGroups | protocol.Imitate) or (
+        is_in_step = isinstance(request, protocol.OnGroups | protocol.Imitate | protocol.Show) or (
             has_computed and isinstance(request, protocol.Follow)
         )
         has_computed = isinstance(request, protocol.Compute)

@@ -12,7 +12,7 @@ import msgspec
 from blake3 import blake3
 
 from p2prl.learning_signal import EqualRewards
-from p2prl.records import Hash, Name, Version
+from p2prl.records import Hash, Name, Pixels, Version
 from p2prl.runtime.failure import FailureKind
 from p2prl.step_records import DeltaBase, Episode, StepInput, StepReport
 
@@ -151,6 +151,18 @@ class Audit(msgspec.Struct, frozen=True, tag=True):
     states: tuple[DeltaBase, ...] = ()
 
 
+class Show(msgspec.Struct, frozen=True, tag=True):
+    """Keep images for the requests that follow. They may take several messages, and `is_first` drops all earlier ones."""
+
+    id: int
+    images: tuple[Pixels, ...]
+    is_first: bool
+
+
+class Shown(msgspec.Struct, frozen=True, tag=True):
+    id: int
+
+
 class Checkpoint(msgspec.Struct, frozen=True, tag=True):
     """Write master weights and optimiser to the disk, or only to `path`. Later requests may get their replies first."""
 
@@ -282,11 +294,12 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
 
 OnGroups = Train | Add | Compute | Check | Audit
-Request = Setup | Follow | OnGroups | Imitate | Checkpoint | EndTurn | Stop
+Request = Setup | Follow | OnGroups | Imitate | Show | Checkpoint | EndTurn | Stop
 Reply = (
     Ready
     | Followed
     | TurnEnded
+    | Shown
     | Trained
     | Imitated
     | UntrainableBatch

@@ -83,6 +83,9 @@ class RequestServer(ABC):
                 return self._check(id, unit, Path(path), before)
             case protocol.Audit(id, step, states):
                 return self._audit(id, step, states)
+            case protocol.Show():
+                self._show(request)
+                return protocol.Shown(request.id)
             case protocol.Checkpoint():
                 return self.begin_checkpoint(request)()
             case protocol.EndTurn(id, keeps_base):
@@ -105,6 +108,9 @@ class RequestServer(ABC):
         tokens = (token for each in request.episodes for part in (each.prompt_ids, *each.parts) for token in part)
         if not all(0 <= token < self._vocab_size for token in tokens):
             raise LearnerError(f"a demonstration has token ids outside the model's vocabulary of {self._vocab_size}")
+
+    def _show(self, request: protocol.Show) -> None:
+        raise LearnerError("this trainer reads no images")
 
     @property
     @abstractmethod
@@ -147,7 +153,7 @@ def _continues_sum(request: protocol.Request) -> bool:
             return not request.is_first
         case protocol.Train():
             return request.is_summed
-    return not isinstance(request, protocol.Follow | protocol.Audit | protocol.EndTurn)
+    return not isinstance(request, protocol.Follow | protocol.Audit | protocol.Show | protocol.EndTurn)
 
 
 def reply_to(server: RequestServer, request: protocol.Request) -> protocol.Reply:

@@ -137,7 +137,8 @@ def _run_with_score_norms(
 ) -> PartialGradient:
     norms = ScoreNorms(policy.module, policy.head, policy.shards)
     deferred: list[Pass] = []
-    batches = rows.group_batches(budget, saturating_tokens_for(policy.module, policy.device.type))
+    enough = saturating_tokens_for(policy.module, policy.device.type)
+    batches = [pieces for part in rows.by_images() for pieces in part.group_batches(budget, enough)]
     for pieces, is_real in policy.ranks.distribute(batches):
         picked = torch.cat(pieces)
         batch = rows.batch.split(picked).to(policy.device)

@@ -196,6 +196,10 @@ class Trainer(RequestServer):
             number, evidence, tuple(used for used in versions if old.nearest(used).hash != used.hash)
         )
 
+    def _show(self, request: protocol.Show) -> None:
+        assert self._policy.images is not None, "only a recipe with images shows some"
+        self._policy.images.show(request.images, forgets=request.is_first)
+
     def _rows(self, step: StepInput) -> Rows:
         return collate(step, self._recipe.learner.max_age)
 

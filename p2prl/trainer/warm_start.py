@@ -44,6 +44,7 @@ def collate_episodes(episodes: Sequence[Episode]) -> Rows:
         temperature=torch.ones(len(episodes)),
         batch=batch.prepare(),
         num_dropped=0,
+        images={row: episode.images for row, episode in enumerate(episodes) if episode.images},
     )
 
 

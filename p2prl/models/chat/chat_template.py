@@ -17,7 +17,7 @@ from p2prl.errors import ConfigError
 from p2prl.models.chat.thoughts import ThoughtMarks
 from p2prl.models.chat.tool_messages import as_plain_chat, split_tools, uses_tools
 from p2prl.models.images.marks import marks_in, with_parts
-from p2prl.models.images.processor import ImageTokens
+from p2prl.models.images.processor import ImageProcessor
 from p2prl.records import NO_TEMPLATE_OPTIONS
 
 Message = Mapping[str, str]  # {"role": ..., "content": ...}
@@ -40,7 +40,7 @@ _RESTORE_MESSAGES = (
 class ChatTemplate:
     """The template of a transformers tokenizer that has one, with a recipe's options."""
 
-    def __init__(self, tokenizer: Any, options: TemplateOptions, images: ImageTokens | None = None) -> None:
+    def __init__(self, tokenizer: Any, options: TemplateOptions, images: ImageProcessor | None = None) -> None:
         self._tokenizer = tokenizer
         self._images = images
         self.options = dict(options)

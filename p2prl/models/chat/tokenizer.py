@@ -22,7 +22,7 @@ from p2prl.models.chat.chat_template import (
     as_text,
 )
 from p2prl.models.chat.thoughts import ThoughtMarks
-from p2prl.models.images.processor import ImageTokens
+from p2prl.models.images.processor import ImageProcessor
 from p2prl.records import END_TOKENS, EXACT_TEXT, IMAGES
 
 # These two texts are hashed to identify the encoding rules, so their wording can't change.
@@ -87,7 +87,7 @@ class FolderTokenizer:
         more_ends = self.special_ids(variables.pop(END_TOKENS, ())).values()
         self._tokenizer.chat_template = variables.pop("chat_template", self._tokenizer.chat_template)
         settings = variables.pop(IMAGES, None)
-        self.images = ImageTokens(folder, self._tokenizer, settings) if settings else None
+        self.images = ImageProcessor(folder, settings, self._tokenizer) if settings else None
         self.template = ChatTemplate(self._tokenizer, variables, self.images) if self._tokenizer.chat_template else None
         if self.images and (self.template is None or self.keeps_text):
             raise ConfigError(

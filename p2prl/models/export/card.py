@@ -81,6 +81,7 @@ class ExportInfo(msgspec.Struct, frozen=True):
     base_revision: str = ""
     has_modelfile: bool = False
     prompt_code: str = ""
+    has_images: bool = False
 
 
 def training_summary(

@@ -28,15 +28,26 @@ def prompt_code(tokenizer: FolderTokenizer, usage: Usage, *, has_stop_strings: b
     else:
         has_system = any(message["role"] == "system" for message in messages)
         messages = fold_system(messages) if has_system and not tokenizer.template.has_system_role else messages
+        contents = [_expression(each["content"]) for each in messages]
+        if tokenizer.images:
+            lines[:0] = [
+                "from transformers import AutoProcessor",
+                'processor = AutoProcessor.from_pretrained(".")',
+                f"# For the training, larger images were scaled down to {tokenizer.images.max_pixels:,} pixels.",
+                'image = {"type": "image", "path": "image.png"}',
+            ]
+            *earlier, last = (f'{{"type": "text", "text": {content}}}' for content in contents)
+            contents = [*(f"[{part}]" for part in earlier), f"[image, {last}]"]
         lines += [
             "messages = [",
             *(
-                f'    {{"role": {_literal(each["role"])}, "content": {_expression(each["content"])}}},'
-                for each in messages
+                f'    {{"role": {_literal(each["role"])}, "content": {content}}},'
+                for each, content in zip(messages, contents, strict=True)
             ),
             "]",
-            "inputs = tokenizer.apply_chat_template(",
-            '    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt"',
+            f"inputs = {'processor' if tokenizer.images else 'tokenizer'}.apply_chat_template(",
+            f"    messages, add_generation_prompt=True, {'tokenize=True, ' * bool(tokenizer.images)}"
+            'return_dict=True, return_tensors="pt"',
             ")",
         ]
     stops = ", tokenizer=tokenizer" if has_stop_strings else ""

@@ -36,6 +36,7 @@ from p2prl.models.export.export_ollama import Usage, write_modelfile, write_olde
 from p2prl.models.export.export_template import export_template
 from p2prl.models.export.served_calls import served_template, vllm_advice
 from p2prl.models.hub import CARD, PROCESSOR_FILES, Repository, parse_repository
+from p2prl.models.images.families import write_processor_files
 from p2prl.models.load import (
     LIST_NAME,
     RECEIPT_NAME,
@@ -59,6 +60,7 @@ from p2prl.models.state import (
     sync,
     write_payloads,
 )
+from p2prl.records import IMAGES
 from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
@@ -129,6 +131,8 @@ def export(request: Request, progress: Callable[[str], None]) -> Written:
         if files.folder is not None:
             tokenizer = FolderTokenizer(files.folder, request.tokenizer_options)
             _write_template(request, tokenizer, staged)
+            if tokenizer.images:
+                write_processor_files(files.folder, request.tokenizer_options[IMAGES], staged)
             code = prompt_code(tokenizer, request.usage, has_stop_strings=bool(request.stop))
             if not request.adapter:
                 _write_for_servers(request, tokenizer, staged, progress)
@@ -322,7 +326,8 @@ def _write_template(request: Request, tokenizer: FolderTokenizer, staged: Path) 
     if tokenizer.template is None:
         return
     adds_tools = request.has_tools and not ToolFormat(tokenizer).is_native
-    if adds_tools or tokenizer.template.options or "chat_template" in request.tokenizer_options:
+    # A processor does not look for a template in the tokenizer's config.
+    if adds_tools or tokenizer.images or tokenizer.template.options or "chat_template" in request.tokenizer_options:
         # transformers prefers this file to a template in the tokenizer's config.
         (staged / "chat_template.jinja").write_text(export_template(tokenizer.template, adds_tools=adds_tools), "utf-8")
         (staged / "chat_template.json").unlink(missing_ok=True)
@@ -365,6 +370,7 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str, co
         base_revision=base.revision,
         has_modelfile=(staged / "Modelfile").is_file(),
         prompt_code=code,
+        has_images=IMAGES in request.tokenizer_options,
     )
     (staged / "README.md").write_text(card(training, facts), "utf-8")
     record = {

@@ -71,6 +71,17 @@ def processor_template(originals: Mapping[str, Path]) -> str:
     return "" if template == _read(originals.get("tokenizer_config.json")).get("chat_template") else template
 
 
+def write_processor_files(folder: Path, settings: Mapping[str, Any], target: Path) -> None:
+    """Write the files from which transformers builds the processor of a prepared model and its `model.images`."""
+    family = family_of(folder)
+    named = {"processor_class": family.processor}
+    kind = {"image_processor_type": family.image_processor.removesuffix("Pil")}
+    (target / "processor_config.json").write_text(json.dumps(settings["processor"] | named, indent=2), "utf-8")
+    (target / "preprocessor_config.json").write_text(
+        json.dumps(settings["image_processor"] | kind | named, indent=2), "utf-8"
+    )
+
+
 def stored_size(width: int, height: int, max_pixels: int) -> tuple[int, int]:
     """Return the width and height at which an image is stored. It keeps its shape, and is never enlarged."""
     scale = min(1.0, math.sqrt(max_pixels / (width * height)))

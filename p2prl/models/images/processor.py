@@ -13,6 +13,7 @@ from typing import Any
 from p2prl.errors import ConfigError
 from p2prl.models.architecture import as_config_error
 from p2prl.models.images.families import family_of
+from p2prl.models.images.pixtral import PixtralProcessor
 from p2prl.records import MAX_IMAGES, Pixels
 
 
@@ -22,14 +23,22 @@ def as_picture(pixels: Pixels) -> Any:
     return Image.frombytes("RGB", (pixels.width, pixels.height), pixels.rgb)
 
 
-class ImageTokens:
-    """A model's processor around its transformers tokenizer."""
+class ImageProcessor:
+    """A model's processor. It loads the folder's tokenizer, unless it is given that."""
 
-    def __init__(self, folder: Path, tokenizer: Any, settings: Mapping[str, Any]) -> None:
+    def __init__(self, folder: Path, settings: Mapping[str, Any], tokenizer: Any = None) -> None:
         import transformers
 
-        family = family_of(folder)
-        plain = getattr(transformers, family.processor)
+        if tokenizer is None:
+            tokenizer = transformers.AutoTokenizer.from_pretrained(
+                folder, local_files_only=True, trust_remote_code=False
+            )
+        family = self.family = family_of(folder)
+        plain: Any = (
+            PixtralProcessor
+            if family.processor == PixtralProcessor.__name__
+            else getattr(transformers, family.processor)
+        )
 
         class ImagesOnly(plain):
             def check_argument_for_proper_class(self, *_: object) -> None:
@@ -43,7 +52,7 @@ class ImageTokens:
                 **{key: value for key, value in settings["processor"].items() if key in known},
             )
         self._placeholder: str = self.processor.image_token
-        self._max_pixels: int = settings["max_pixels"]
+        self.max_pixels: int = settings["max_pixels"]
         self._expansion = lru_cache(1024)(self._compute_expansion)
         self._expansion(8, 8)  # This loads all that is needed, before the process is confined.
 
@@ -76,7 +85,7 @@ class ImageTokens:
     def _compute_expansion(self, width: int, height: int) -> str:
         from PIL import Image
 
-        if width * height > self._max_pixels:
+        if width * height > self.max_pixels:
             raise ConfigError(f"an image of {width} x {height} pixels exceeds model.images.max_pixels; scale it down")
         try:
             return self._decode(self.process([Image.new("RGB", (width, height))], "np")["input_ids"][0].tolist())

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from p2prl.rollout.decoding.decoder import CacheShape, Decoder, Heartbeat
-from p2prl.rollout.engine import Stamps
+from p2prl.rollout.engine import Images, Stamps
 
 
 @dataclass
@@ -17,6 +17,7 @@ class Row:
     prompt: Sequence[int]
     uniform: list[float]  # There is one random number for each token that the row may sample.
     stamps: Stamps
+    images: Images = ()
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     has_stopped: bool = False
@@ -58,12 +59,14 @@ class RunningBatch:
         return torch.cat([logits, self._prefill(self._decoder, joining, heartbeat, first_slot=len(branches))])
 
     def _prefill(self, decoder: Decoder, rows: Sequence[Row], heartbeat: Heartbeat, first_slot: int) -> Tensor:
-        texts = [(*row.prompt, *row.tokens) for row in rows]
+        # Different images have equal tokens.
+        texts = [(tuple(image.hash for image in row.images), (*row.prompt, *row.tokens)) for row in rows]
+        images = {text: row.images for text, row in zip(texts, rows, strict=True)}
         # Sorting puts texts with a common prefix into neighbouring slots.
         slots = {text: slot for slot, text in enumerate(sorted(set(texts)), first_slot)}
         for row, text in zip(rows, texts, strict=True):
             row.slot = slots[text]
-        return decoder.prefill(list(slots), heartbeat)
+        return decoder.prefill([ids for _, ids in slots], heartbeat, [images[text] for text in slots])
 
 
 def assign_slots(branches: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:

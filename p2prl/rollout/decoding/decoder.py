@@ -6,6 +6,8 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from p2prl.rollout.engine import Images
+
 Heartbeat = Callable[[], None]  # A long prefill calls this between its forward passes.
 
 
@@ -20,8 +22,11 @@ class Decoder(Protocol):
     def resize(self, shape: CacheShape) -> None:
         """Make room for the sequences that are about to join. The shape also holds those that are there."""
 
-    def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat) -> Tensor:
-        """Put each text in the next free slot, and return the logits [len(texts), V] that follow them."""
+    def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat, images: Sequence[Images] = ()) -> Tensor:
+        """Put each text in the next free slot, and return the logits [len(texts), V] that follow them.
+
+        `images` has those of each text, and the texts without any come first.
+        """
         ...
 
     def step(self, parents: Sequence[int], tokens: Sequence[int]) -> Tensor:

@@ -10,6 +10,7 @@ from transformers import DynamicCache
 
 from p2prl.models.architecture import cache_argument
 from p2prl.rollout.decoding.decoder import Decoder, Heartbeat, to_device
+from p2prl.rollout.engine import Images
 
 
 class PaddedDecoder(Decoder):
@@ -27,7 +28,8 @@ class PaddedDecoder(Decoder):
         self._mask = torch.empty(0)  # [S, T]: 0 for padding
         self._is_padded = False
 
-    def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat) -> Tensor:
+    def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat, images: Sequence[Images] = ()) -> Tensor:
+        assert not any(images), "the engine refuses them"
         longest = max(map(len, texts))
         ids = to_device([[self._pad_id] * (longest - len(text)) + list(text) for text in texts], self._device)
         self._mask = to_device([[0] * (longest - len(text)) + [1] * len(text) for text in texts], self._device)

@@ -10,7 +10,7 @@ from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models import inverse_cdf
 from p2prl.records import Completion, Sampling, Version
 from p2prl.rollout.decoding.batch import Row
-from p2prl.rollout.engine import Drawn, Stamps, make_completion, numbers_of_row
+from p2prl.rollout.engine import Drawn, Images, Stamps, make_completion, numbers_of_row
 
 
 class Request:
@@ -34,6 +34,7 @@ class PendingGroup:
     index: int
     prompt: Sequence[int]
     uniform: torch.Tensor  # [completions, max_new_tokens]: the random number of each token
+    images: Images = ()
     rows: list[Row] = field(default_factory=list)
 
     @property
@@ -45,7 +46,9 @@ class PendingGroup:
         return len(self.prompt) + self.request.sampling.max_new_tokens
 
     def start(self) -> list[Row]:
-        self.rows = [Row(self.prompt, each, Stamps(self.request.versions)) for each in self.uniform.numpy().tolist()]
+        self.rows = [
+            Row(self.prompt, each, Stamps(self.request.versions), self.images) for each in self.uniform.numpy().tolist()
+        ]
         return self.rows
 
     def finish(self) -> None:
@@ -55,7 +58,12 @@ class PendingGroup:
 
 
 def pending_groups(
-    request: Request, prompts: Sequence[Sequence[int]], size: int, seed: int, numbers: Sequence[Numbers]
+    request: Request,
+    prompts: Sequence[Sequence[int]],
+    size: int,
+    seed: int,
+    numbers: Sequence[Numbers],
+    images: Sequence[Images] = (),
 ) -> list[PendingGroup]:
     """Return the groups, shortest prompt first. They sample by `numbers` if there are any, else by `seed`."""
     shape = (len(prompts), size, request.sampling.max_new_tokens)
@@ -64,7 +72,10 @@ def pending_groups(
         uniform = inverse_cdf.uniform(b"".join(stream.take(shape[2]) for stream in streams)).view(shape)
     else:
         uniform = torch.rand(shape, generator=torch.Generator().manual_seed(seed))
-    groups = [PendingGroup(request, index, prompt, uniform[index]) for index, prompt in enumerate(prompts)]
+    groups = [
+        PendingGroup(request, index, prompt, uniform[index], images[index] if images else ())
+        for index, prompt in enumerate(prompts)
+    ]
     return sorted(groups, key=lambda group: group.max_length)
 
 

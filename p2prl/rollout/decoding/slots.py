@@ -4,7 +4,7 @@ Each sequence has a slot and starts at its column 0; a column is a token positio
 reads the rest in place. Keys and values are copied only when a sequence forks, or moves into a slot that became free.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from p2prl.models.images.tower import ImageTower, forward_with_images
 from p2prl.models.packed_attention import (
     AttentionLayer,
     as_bias,
@@ -19,9 +20,11 @@ from p2prl.models.packed_attention import (
     causal_mask,
     common_prefix_length,
     packed_logits,
+    recording,
 )
 from p2prl.rollout.decoding.decoder import CacheShape, Heartbeat, to_device
 from p2prl.rollout.decoding.step import MIN_LENGTH, BucketedSteps, CompiledStep, Layers, bucket, decode_step
+from p2prl.rollout.engine import Images
 
 CLEARED_COLUMNS = 32  # Few columns are zeroed ahead of use, since CPU memory is committed only when written.
 MAX_SPAN = 512  # This many tokens bound a span's mask, and its attention weights on a GPU without a fused kernel.
@@ -51,7 +54,9 @@ class SlotDecoder:
         *,
         prefill_tokens: int,
         compiled: CompiledStep | None,
+        tower: ImageTower | None = None,
     ) -> None:
+        self._tower = tower
         self._module = module
         self._device = device
         self._shape = shape
@@ -59,6 +64,7 @@ class SlotDecoder:
         self._steps: BucketedSteps | None = None
         self._prefill_tokens = prefill_tokens
         self._lengths: list[int] = []  # Each slot in use has one length.
+        self._shifts: list[int] = []  # After its images, a slot's positions differ from its columns by this.
         self._layers: Layers = {}
         self._num_cleared = 0
 
@@ -75,16 +81,18 @@ class SlotDecoder:
                 layer[number] = self._allocate(old[:, :, 0])
                 layer[number][used] = old[used]
 
-    def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat) -> Tensor:
+    def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat, images: Sequence[Images] = ()) -> Tensor:
         first_slot = len(self._lengths)
         self._lengths += map(len, texts)
         self._clear_columns(max(self._lengths))
+        self._shifts += [0] * len(texts)
+        filled = self._prefill_images(texts, images, first_slot, heartbeat) if any(images) else {}
         logits = []
-        for spans in _prefill_passes(texts, first_slot, self._prefill_tokens):
+        for spans in _prefill_passes(texts, first_slot, self._prefill_tokens, filled):
             if logits:
                 heartbeat()
             ids = [token for span in spans for token in span.tokens]
-            positions = [position for span in spans for position in range(span.start, span.end)]
+            positions = [column + self._shifts[span.slot] for span in spans for column in range(span.start, span.end)]
             ends = accumulate(len(span.tokens) for span in spans)
             last_token_indices = [
                 end - 1 for span, end in zip(spans, ends, strict=True) if span.end == self._lengths[span.slot]
@@ -93,27 +101,59 @@ class SlotDecoder:
             logits.append(packed_logits(self._module, *inputs, attention=partial(self._attend_spans, spans)))
         return torch.cat(logits)
 
+    def _prefill_images(
+        self, texts: Sequence[Sequence[int]], images: Sequence[Images], first_slot: int, heartbeat: Heartbeat
+    ) -> dict[int, int]:
+        """Fill slots up to the end of their images, unless the slot before has the same. Return these ends, by slot."""
+        assert self._tower is not None
+        filled = {}
+        previous = None
+        shift = 0
+        for slot, (text, own) in enumerate(zip(texts, images, strict=True), first_slot):
+            if not own:
+                continue
+            encoded = self._tower.encode(own)
+            ids = text[: encoded.end_in(text)]
+            if (encoded.hashes, ids) != previous:
+                previous = encoded.hashes, ids
+                filled[slot] = len(ids)
+                arguments = recording(partial(self._store_start, slot))
+                _, shift = forward_with_images(self._module, to_device([ids], self._device), encoded, **arguments)
+                heartbeat()
+            self._shifts[slot] = shift
+        return filled
+
+    def _store_start(self, slot: int, layer: AttentionLayer, key: Tensor, value: Tensor) -> None:
+        for stored, added in zip(self._by_column(layer, key, value), (key, value), strict=True):
+            stored[slot, : len(added)] = added
+
+    def _by_column(self, layer: AttentionLayer, key: Tensor, value: Tensor) -> list[Tensor]:
+        """Return a layer's keys and values [slots, columns, heads, head_dim], which the first call makes like these."""
+        if layer.number not in self._layers:
+            self._layers[layer.number] = [self._allocate(key), self._allocate(value)]
+        return [tensor.transpose(1, 2) for tensor in self._layers[layer.number]]
+
     def step(self, parents: Sequence[int], tokens: Sequence[int]) -> Tensor:
         """Make slot `s` the sequence of slot `parents[s]` plus `tokens[s]`, and return the next logits [S, V]."""
         self._copy_slots(parents)
         columns = [self._lengths[parent] for parent in parents]
         self._lengths = [column + 1 for column in columns]
+        self._shifts = [self._shifts[parent] for parent in parents]
+        positions = [column + shift for column, shift in zip(columns, self._shifts, strict=True)]
         longest = max(self._lengths)
         if self._compiled is None:
             self._clear_columns(longest)
-            inputs = to_device([tokens, columns], self._device)
+            inputs = to_device([tokens, columns, positions], self._device)
             key_columns = torch.arange(longest, device=self._device)
             return decode_step(self._module, self._layers, inputs, key_columns, min(self._lengths))
         self._steps = self._steps or BucketedSteps(self._compiled, self._layers, self._device, self._shape.num_slots)
-        return self._steps(tokens, columns, min(bucket(longest, MIN_LENGTH), self._shape.max_length))
+        return self._steps(tokens, columns, positions, min(bucket(longest, MIN_LENGTH), self._shape.max_length))
 
     def _attend_spans(
         self, spans: Sequence[Span], layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor
     ) -> Tensor:
         """One layer's attention during prefill: cache each span's keys and values, then attend within its slot."""
-        if layer.number not in self._layers:
-            self._layers[layer.number] = [self._allocate(key), self._allocate(value)]
-        keys, values = (tensor.transpose(1, 2) for tensor in self._layers[layer.number])
+        keys, values = self._by_column(layer, key, value)
         sizes = [len(span.tokens) for span in spans]
 
         @cache
@@ -161,14 +201,20 @@ class SlotDecoder:
                 used[targets] = used.index_select(0, sources)
 
 
-def _prefill_passes(texts: Sequence[Sequence[int]], first_slot: int, budget: int) -> Iterator[list[Span]]:
-    """Split texts into forward passes of at most `budget` tokens, skipping the prefix shared with the previous text."""
+def _prefill_passes(
+    texts: Sequence[Sequence[int]], first_slot: int, budget: int, filled: Mapping[int, int]
+) -> Iterator[list[Span]]:
+    """Split texts into forward passes of at most `budget` tokens, skipping the prefix shared with the previous text.
+
+    A slot that is `filled` up to some column goes on from there, and shares nothing.
+    """
     spans: list[Span] = []
     room = budget
     previous: Sequence[int] = ()
     for slot, text in enumerate(texts, first_slot):
-        num_shared = common_prefix_length(previous, text[:-1])  # The last token must run, for its logits.
-        start = num_shared
+        # The last token must run, for its logits.
+        num_shared = 0 if slot in filled else common_prefix_length(previous, text[:-1])
+        start = filled.get(slot, num_shared)
         while start < len(text):
             if not room:
                 yield spans

@@ -25,10 +25,11 @@ MIN_LENGTH = 64  # All lengths are multiples of this, which aligns the mask for 
 def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor, shortest: int = 0) -> Tensor:
     """Add one token to each of the first R slots, and return the next logits [R, V].
 
-    `inputs` [2, R] has the tokens and their columns. Attention reads `key_columns`, which count from 0. No sequence is
-    shorter than `shortest`, so a sliding window can leave out the columns that none of them sees.
+    `inputs` [3, R] has the tokens, their columns, and their positions, which images may have shifted. Attention reads
+    `key_columns`, which count from 0. No sequence is shorter than `shortest`, so a sliding window can leave out the
+    columns that none of them sees.
     """
-    tokens, columns = inputs.unbind()
+    tokens, columns, positions = inputs.unbind()
     num_rows = tokens.shape[0]
     length = key_columns.shape[0]
     slots = torch.arange(num_rows, device=tokens.device)
@@ -57,7 +58,7 @@ def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor
         )
         return output.flatten(1, 2)
 
-    return packed_logits(module, tokens, columns, slots, attention)
+    return packed_logits(module, tokens, positions, slots, attention)
 
 
 def can_compile(device: torch.device) -> bool:
@@ -126,11 +127,11 @@ class BucketedSteps:
         self._logits: Tensor | None = None  # All buckets write their output here.
         self._pool: Any = None  # All buckets share this memory for activations, since none keeps anything there.
 
-    def __call__(self, tokens: Sequence[int], columns: Sequence[int], length: int) -> Tensor:
+    def __call__(self, tokens: Sequence[int], columns: Sequence[int], positions: Sequence[int], length: int) -> Tensor:
         """Return the logits, which the next call overwrites. Rows that fill up a bucket write to unused slots."""
         num_rows = min(bucket(len(tokens), MIN_ROWS), self._num_slots)
         padding = [0] * (num_rows - len(tokens))
-        given = to_device([[*tokens, *padding], [*columns, *padding]], self._device)
+        given = to_device([[*values, *padding] for values in (tokens, columns, positions)], self._device)
         if known := self._steps.get((num_rows, length)):
             inputs, _, replay = known
             inputs.copy_(given)

@@ -25,6 +25,7 @@ from torch import Tensor
 
 from p2prl.errors import BadRecord
 from p2prl.models.architecture import cache_argument
+from p2prl.models.images.tower import EncodedImages, forward_with_images
 from p2prl.models.load import ROUNDED, prepare
 from p2prl.models.lora_rule import Lora, lora_of
 from p2prl.models.packed_attention import may_pack
@@ -34,12 +35,13 @@ from p2prl.models.tensors import checked_tensors, exact_payload, map_state, payl
 from p2prl.planning.trainer import OPTIMISER_BYTES, may_share_prompts
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LearnerSection
-from p2prl.records import Version
+from p2prl.records import Hash, Version
 from p2prl.runtime.accelerator import cpu_dtypes
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.model.adapters import Adapter, adapt, load_adapters, read_adapters
 from p2prl.trainer.model.fast_path_checks import load_for_training, why_no_packing, why_no_prompt_sharing
 from p2prl.trainer.model.frozen_weights import FrozenWeights
+from p2prl.trainer.model.images import TrainerImages
 from p2prl.trainer.model.layers import can_checkpoint, checkpoint_layers
 from p2prl.trainer.model.lm_head import LmHead
 from p2prl.trainer.optimiser import EPS, Moments, Optimiser, PartialStepError, Rate, slices_of
@@ -101,6 +103,7 @@ class Policy:
         self.bases = bases or {}
         self.reference: Mapping[str, Tensor] | None = None  # the warm start's weights, if a KL penalty refers to them
         self.fixed = fixed or {}
+        self.images: TrainerImages | None = None
         self.notes: list[str] = []  # The notes name shortcuts that this model does not allow.
         embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]
         self.vocab_size: int = embeddings.num_embeddings
@@ -188,6 +191,10 @@ class Policy:
             fixed=fixed,
         )
         policy.notes += notes
+        if recipe.model.images.max_pixels:
+            policy.images = TrainerImages(recipe.model, cache, policy.compute, policy.work_device)
+            # Images take a pass of their own to be shared, and several ranks must all run equally many.
+            policy.shares_prompts &= policy.packs_sequences and count == 1
         return policy
 
     @property
@@ -313,6 +320,8 @@ class Policy:
     def end_turn(self, *, keeps_base: bool) -> None:
         """Take the frozen weights off a shared GPU. `keeps_base`: leave a copy of the base model on the GPU."""
         self.leave()
+        if self.images is not None:
+            self.images.leave_device()
         if self._frozen is not None:
             self._is_merge_due |= self.is_offloaded
             self._frozen.release(keeps_base=keeps_base)
@@ -346,8 +355,8 @@ class Policy:
     def micro_batches(self, rows: Rows, budget: int) -> list[Tensor]:
         """Split the live rows so that `completion_states` runs at most `budget` tokens at a time."""
         if self.shares_prompts and self.packs_sequences:
-            return rows.packed_micro_batches(budget)
-        return rows.micro_batches(budget, self.shares_prompts)
+            return [picked for part in rows.by_images() for picked in part.packed_micro_batches(budget)]
+        return [picked for part in rows.by_images() for picked in part.micro_batches(budget, self.shares_prompts)]
 
     @property
     def may_checkpoint(self) -> bool:
@@ -375,13 +384,34 @@ class Policy:
         with self.head.cut(), autocast or contextlib.nullcontext():
             yield
 
+    def encode(self, images: Sequence[Hash]) -> EncodedImages | None:
+        return self.images.encode(images) if images and self.images else None
+
     def completion_states(
-        self, ids: Tensor, rows: Tensor, positions: Tensor, prefix: SharedPrefix | None = None
+        self,
+        ids: Tensor,
+        rows: Tensor,
+        positions: Tensor,
+        prefix: SharedPrefix | None = None,
+        images: Sequence[Hash] = (),
     ) -> Tensor:
-        """Return the inputs of `head` that predict the tokens at (rows[n], positions[n]) of ids [B, T]."""
+        """Return the inputs of `head` that predict the tokens at (rows[n], positions[n]) of ids [B, T].
+
+        All rows have the same prompt if it has `images`. A `prefix` has run them already.
+        """
+        encoded = None if prefix else self.encode(images)
         with self.computing():
             if self.shares_prompts and self.packs_sequences:
+                if encoded:
+                    first = ids[0].tolist()
+                    prefix = SharedPrefix(
+                        self.module, first[: encoded.end_in(first)], ids.device, encoded, is_detached=False
+                    )
                 states = packed_states(self.module, ids, rows, positions, prefix)
+            elif encoded:
+                wanted = torch.arange(int(positions.min()) - 1, int(positions.max()), device=ids.device)
+                states, _ = forward_with_images(self.module, ids[:, : wanted[-1] + 1], encoded, logits_to_keep=wanted)
+                states = states[rows, positions - 1 - wanted[0]]
             else:
                 states = self._padded_states(ids, rows, positions)
         uses_tensor_cores = (

@@ -49,7 +49,7 @@ def loop_of(stores: Stores, process: Any = None) -> LearnerLoop:
         SimpleNamespace(strikes=tuple),
         nothing,
         SimpleNamespace(checkpoints=None, in_memory=None),
-        TrainerClient(stores.context, stores.versions, process, 1, GpuLock(), lambda: asyncio.sleep(0)),
+        TrainerClient(stores.context, stores.versions, process, 1, GpuLock(), lambda: asyncio.sleep(0), None),
         1,
         GpuLock(),
         LeaderLoad(stores.context, stores.groups, float),

@@ -65,7 +65,13 @@ class Engine:
         self.numbers: list[list[Numbers]] = []
 
     async def generate(
-        self, under: Version, prompts: list[tuple[int, ...]], num_answers: int, seed: int, numbers: Sequence[Numbers]
+        self,
+        under: Version,
+        prompts: list[tuple[int, ...]],
+        num_answers: int,
+        seed: int,
+        numbers: Sequence[Numbers],
+        images: Sequence,
     ) -> Any:
         self.calls.append((under, prompts, num_answers, seed))
         self.numbers.append(list(numbers))
@@ -183,7 +189,13 @@ class Play:
         self.prompts_seen: list[tuple[int, ...]] = []
 
     async def generate(
-        self, under: Version, prompts: list[tuple[int, ...]], num_answers: int, seed: int, numbers: Sequence[Numbers]
+        self,
+        under: Version,
+        prompts: list[tuple[int, ...]],
+        num_answers: int,
+        seed: int,
+        numbers: Sequence[Numbers],
+        images: Sequence,
     ) -> Any:
         self.prompts_seen += prompts
         if num_answers == 2:
