@@ -23,6 +23,7 @@ from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.groups import rewards
 from p2prl.learner.committee.leader import unit_of
 from p2prl.learner.demonstrations import encode_demonstrations
+from p2prl.learner.images import with_images
 from p2prl.learner.warm_start import imitation_requests
 from p2prl.learning_signal import exploring_pays
 from p2prl.node.startup.base_model import prepare_base
@@ -88,6 +89,7 @@ class Lockstep:
         self._sampler = Sampler(self.rollouts.engine, self.environment, recipe)
         environ = child_environ(1) | protocol.ENVIRON
         self._trainer = Child("p2prl.trainer.process", (), protocol.Reply, environ=environ, stderr=log)
+        self._request = with_images(partial(self._trainer.request, timeout_s=TIMEOUT_S), self.environment, recipe)
         self._group_ids = itertools.count()
         self._memory = MemoryFiles(sys.maxsize)
         self._stack.callback(self._memory.close)
@@ -128,7 +130,7 @@ class Lockstep:
         path = self._memory.create(Path(self.base.path).stat().st_size) or self._folder / "warm start"
         with self._stage("warm start"):
             for request in imitation_requests(recipe, episodes, self.base.version, 1, path):
-                reply = await self._trainer.request(request, timeout_s=TIMEOUT_S)
+                reply = await self._request(request)
         self.head = DeltaBase(reply.version, str(path))
         await self.load()
 
@@ -183,9 +185,7 @@ class Lockstep:
             or self._folder / f"version {parent.version.step + 1}"
         )
         with self._stage("train and publish"):
-            train = self._trainer.request(
-                lambda number: protocol.Train(number, step, str(path), None, bool(units)), timeout_s=TIMEOUT_S
-            )
+            train = self._request(lambda number: protocol.Train(number, step, str(path), None, bool(units)))
             report = (await train).report
             if publishes:  # as a node's daemon does
                 is_first_adapter = self._trained.learner.training == "lora" and parent == self.base
@@ -221,7 +221,7 @@ class Lockstep:
     async def _timed(self, request, *fields):
         before_s = self.cpu_s.total()
         with self._stage("partial gradients"):
-            await self._trainer.request(lambda number: request(number, *fields), timeout_s=TIMEOUT_S)
+            await self._request(lambda number: request(number, *fields))
         return self.cpu_s.total() - before_s
 
     def expected_gradient_bytes(self):
@@ -232,9 +232,7 @@ class Lockstep:
         step = self._step_of([group])
         states = (*self._old, self.head)
         with self._stage("audit"):
-            reply = await self._trainer.request(
-                lambda number: protocol.Audit(number, step, states), timeout_s=TIMEOUT_S
-            )
+            reply = await self._request(lambda number: protocol.Audit(number, step, states))
         return log_likelihood_ratio(reply.evidence[0])
 
     def apply_delta(self):
@@ -304,7 +302,7 @@ class Lockstep:
 
     async def save(self, folder):
         """Write the head and the optimiser's state into an empty folder."""
-        await self._trainer.request(protocol.Checkpoint, timeout_s=TIMEOUT_S)
+        await self._request(protocol.Checkpoint)
         shutil.move(self._folder / "checkpoints", folder)
         shutil.copyfile(self.head.path, folder / "weights")
         carried = self._scale | {AUTOMATIC_RATE: self._automatic_rate}
@@ -318,7 +316,7 @@ class Lockstep:
         self._automatic_rate = self._scale.pop(AUTOMATIC_RATE, 0.0)
         shutil.copytree(folder / "checkpoints", self._folder / "checkpoints", dirs_exist_ok=True)
         path = str(shutil.copyfile(folder / "weights", self._folder / "restored"))
-        await self._trainer.request(lambda number: protocol.Follow(number, path, version), timeout_s=TIMEOUT_S)
+        await self._request(lambda number: protocol.Follow(number, path, version))
         shutil.rmtree(self._folder / "checkpoints")
         self.head = DeltaBase(version, path)
         await self.load()

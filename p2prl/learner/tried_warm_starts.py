@@ -37,7 +37,7 @@ class TriedWarmStart:
         inputs = (
             (__version__, recipe.model.hash, recipe.model.files, recipe.start.hash, recipe.attempt),
             (lora_of(recipe), recipe.learner.compute, schedule(recipe, len(episodes))),
-            episodes,
+            (episodes, recipe.model.image_settings),
         )
         folder = home.cache / "warm-starts" / blake3(msgspec.msgpack.encode(inputs)).hexdigest()[:32]
         self.weights = folder / "weights"

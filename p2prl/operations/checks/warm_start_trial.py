@@ -14,6 +14,7 @@ from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.learner.demonstrations import encode_demonstrations, left_out
+from p2prl.learner.images import with_images
 from p2prl.learner.trainer_client import STEP_TIMEOUT_S, trainer_setup
 from p2prl.learner.tried_warm_starts import Imitation, TriedWarmStart
 from p2prl.learner.warm_start import imitate
@@ -137,17 +138,23 @@ async def _train(
     async def request(make: Callable[[int], protocol.Request]) -> protocol.Reply:
         return await trainer.request(make, timeout_s=STEP_TIMEOUT_S)
 
+    environment = EnvironmentWithCode(recipe, home, log, settings.reward)
     try:
+        if recipe.model.images.max_pixels:
+            await environment.start()
         start = start_weights(home, recipe)
         await trainer.start(setup, timeout_s=STEP_TIMEOUT_S)
         if start:
             await request(lambda number: protocol.Follow(number, start.path, start.version))
         now = asyncio.get_running_loop().time
-        result = await imitate(recipe, episodes, request, recipe.start, 0, snapshot, now, on_step)
+        result = await imitate(
+            recipe, episodes, with_images(request, environment, recipe), recipe.start, 0, snapshot, now, on_step
+        )
         assert result is not None, "a trial is never interrupted by its progress"
         return result
     finally:
         await trainer.stop()
+        await environment.stop()
 
 
 def _progress(reporter: Reporter) -> Callable[[WarmStartProgress], bool]:
