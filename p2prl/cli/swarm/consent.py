@@ -97,9 +97,8 @@ def describe_use(
                     "and disk writes. It helps only if you offer it and the founder accepts"
                 )
     model = "the model" if plan is None else f"{size(plan.model_bytes)} for the model"
+    model += f" and {size(sum(recipe.image_files.values()))} for images" if recipe.image_files else ""
     rows["traffic"] = "not known yet" if pace is None else f"{model}, then {daily_traffic(recipe, pace)}"
-    if recipe.image_files:
-        rows["images"] = f"a download of {size(sum(recipe.image_files.values()))}, once; they stay on the disk"
     rows["works"] = describe_limits(current)
     return "What it will use on this machine:\n" + "\n".join(
         f"  {name + ':':<20} {text}" for name, text in rows.items()

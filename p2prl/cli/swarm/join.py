@@ -20,7 +20,7 @@ import msgspec
 from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.cli.options import choose_recipe
-from p2prl.cli.render import echo, sanitise
+from p2prl.cli.render import echo, sanitise, size
 from p2prl.cli.swarm.consent import announce_resource_use, is_interactive
 from p2prl.cli.swarm.founder import open_committee_clause
 from p2prl.cli.swarm.ipfs import TO_BE_FOUND, TO_JOIN, TO_SEARCH, offer_ipfs, record_flag
@@ -343,6 +343,8 @@ def introduce(
     sharing = "  this machine:        also computes and uploads gradients if it can, unless you add --role rollout\n"
     task = " ".join((task or recipe.environment.name).split())  # Padding could imitate a further line.
     helping = f"  is help needed:      {need}\n" if need else ""
+    image_bytes = sum(recipe.image_files.values())
+    images = f"  images:              a download of {size(image_bytes)}, once, which is stored here too\n"
     return (
         f"Joining the swarm {recipe.name}.\n"
         f"  model:               {sanitise(recipe.model.short_name)}\n"
@@ -355,6 +357,7 @@ def introduce(
         f"{ipfs if consent(home, settings) else ''}"
         f"  stored here:         rollouts and versions of the model in {home.state} "
         f"(limited to {settings.storage.cache / 1e9:.3g} GB, besides the original model)\n"
+        f"{images if image_bytes else ''}"
         f"  others can reach it: {reach}"
     )
 

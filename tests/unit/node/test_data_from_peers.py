@@ -3,10 +3,15 @@
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
+from p2prl.cli.render import size
+from p2prl.cli.swarm.join import introduce
+from p2prl.config import NodeConfig
 from p2prl.config.limits import Limits
 from p2prl.core.pause import save_limits
 from p2prl.core.traffic_budget import TrafficBudget
+from p2prl.data import image_file
 from p2prl.data.rows import data_hash
 from p2prl.errors import ConfigError
 from p2prl.network.metered_transport import MeteredTransport
@@ -110,3 +115,22 @@ async def test_data_counts_against_the_limit_on_traffic(swarm: Swarm, tmp_path: 
     save_limits(home.limits_file, Limits(daily_traffic="2MB"))
     await join(swarm, recipe, home)
     assert not missing_data_files(recipe, home) and TrafficBudget(home).day_bytes() > len(TEXT) * 20_000
+
+
+async def test_images_come_only_if_the_limit_has_room_for_all_of_them(swarm: Swarm, tmp_path: Path) -> None:
+    host, guest = home_with(tmp_path / "host", TEXT), home_with(tmp_path / "guest", TEXT)
+    content = bytes(300_000)
+    digest = blake3(content).hexdigest()
+    (host.datasets / image_file.file_name(digest)).write_bytes(content)
+    recipe = recipe_for(swarm, data_hash(host.datasets / "capitals.jsonl"))
+    recipe.environment.params.update(image_file=digest, image_bytes=len(content))
+    await swarm.learner.context.transport.start()
+    serve_data(swarm.learner.context.transport, recipe, host)
+    assert f"a download of {size(len(content))}" in introduce(recipe, guest, NodeConfig(), "yes")
+    save_limits(guest.limits_file, Limits(daily_traffic="0.2MB"))
+    with pytest.raises(ConfigError, match=r"images is a download of 0\.3 MB"):
+        await join(swarm, recipe, guest)
+    assert TrafficBudget(guest).day_bytes() < 1000
+    save_limits(guest.limits_file, Limits(daily_traffic="2MB"))
+    await join(swarm, recipe, guest)
+    assert not missing_data_files(recipe, guest) and TrafficBudget(guest).day_bytes() >= len(content)

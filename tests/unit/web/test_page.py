@@ -11,10 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 import pytest_asyncio
+from PIL import Image
 from playwright.async_api import Browser, Page, Route, async_playwright, expect
 
 from p2prl.config.limits import Limits
 from p2prl.core.pause import NOT_NEEDED
+from p2prl.data import pictures
 from p2prl.errors import StoreError
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import EventBuffer
@@ -755,3 +757,30 @@ async def test_the_report_shows_a_running_and_a_stopped_run_with_completions_as_
         await expect(page.locator("main [role=alert]")).to_contain_text("the store lacks a version")
         await expect(page.locator("#findings")).to_have_count(0)
         await expect(page.locator("#banner")).to_have_text("")
+
+
+async def test_a_prompts_image_stands_in_its_place(page):
+    async with served() as node:
+        (group,) = (reading := await node.node.answers("newest", None, "", "", 8, None)).groups
+        shown = msgspec.structs.replace(group.shown, prompt=f"Here: [image 0123456789ab]{HOSTILE} [image ../stop]")
+        asked = []
+
+        async def answers(**_):
+            return msgspec.structs.replace(reading, groups=(msgspec.structs.replace(group, shown=shown),))
+
+        async def picture(name):
+            asked.append(name)
+            return pictures.encode(Image.new("RGB", (800, 400), "red"))
+
+        node.node.answers, node.node.picture = answers, picture
+        assert (await page.context.request.get(f"{node.url}/api/v1/image?name=0123456789ab")).status == 401
+        complaints = complaints_of(page)
+        await page.set_viewport_size(PHONE)
+        await log_in(page, node)
+        await page.click("nav a[href='#answers']")
+        image = page.locator(".group .prompt img")
+        await expect(image).to_have_js_property("naturalWidth", 800)
+        await expect(page.locator(".group .prompt")).to_have_text(f"Here: {HOSTILE} [image ../stop]")
+        box = await image.bounding_box()
+        assert box["x"] + box["width"] <= PHONE["width"] and box["width"] == pytest.approx(2 * box["height"], abs=2)
+        assert set(asked) == {"0123456789ab"} and not complaints
