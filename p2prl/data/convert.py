@@ -184,7 +184,7 @@ class _Conversion:
         self._training_ranks: dict[bytes, int] = {}
         self._num_repeats = Counter[bytes]()  # so far, of the rows that are games
         self._lost_backslash = ""
-        self._has_images = False
+        self._with_images = Counter[bool]()  # of the rows
         first = next((row for split, row in self._rows(files) if split in ("", TRAIN) or options.is_test_only), None)
         if first is None and options.is_test_only:
             raise ConfigError(f"{files[0].path.name} has no rows; name another test set")
@@ -306,7 +306,8 @@ class _Conversion:
         result.decimal_comma = result.grader == "number" and bool(self._answers.decimal_comma)
         if result.grader in ("f1", "json") or result.decimal_comma:
             result.revision = 3
-        ours = ("split", *OWN_COLUMNS, CHAT, TOOLS, *self._options.code_words, *images.COLUMNS * self._has_images)
+        shown = images.COLUMNS if self._with_images[True] else ()
+        ours = ("split", *OWN_COLUMNS, CHAT, TOOLS, *self._options.code_words, *shown)
         result.unused_columns = tuple(
             name for name in self._num_words if folded(name) not in self._used and name not in ours
         )
@@ -327,7 +328,7 @@ class _Conversion:
         messages = self._prompt(columns, row.where)
         self._add_tools(columns, row.where)
         text = _text_of(messages)
-        self._has_images = self._has_images or bool(images_of(messages))
+        self._with_images[bool(images_of(messages))] += 1
         for name, value in self._cells(row.columns):
             if not is_empty(value) and len(self._num_words) < MAX_COLUMNS:
                 is_missed = isinstance(value, str) and value.strip() not in text
@@ -524,6 +525,8 @@ class _Conversion:
         if self._result.unused_columns:
             yield self._unused_note()
         yield from (guess.text for guess in self._guesses)
+        if len(self._with_images) > 1:
+            yield f"{self._with_images[False]:,} rows have no image, unlike the others; check that they need none"
         if counts["unanswerable"]:
             yield f"{counts['unanswerable']:,} questions have no answer in their passage, and are left out"
         if self._result.grader in ("exact", "json") and self._kinds["prose"]:

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import os
+import unicodedata
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -88,6 +89,8 @@ class Gallery:
         if name.lower().startswith(("http://", "https://")):
             raise ConfigError("is an address, and p2prl fetches none; download it, and name its file")
         name = name.strip().removeprefix("file://").replace("\\", "/")
+        spellings = (name, *(unicodedata.normalize(form, name) for form in ("NFC", "NFD")))  # macOS splits accents.
+        name = next((each for each in spellings if os.path.isfile(folder / each)), name)
         path = Path(os.path.abspath(folder / name))
         if folder == self._rules.script_folder:
             return read_image(path if os.path.isfile(path) else Path(os.path.expanduser(name)).absolute())

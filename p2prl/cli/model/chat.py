@@ -168,7 +168,7 @@ def _talk(
     async def reply(chat: list[int]) -> list[int]:
         """Return the chat with the model's next turns, and the results of their calls; [] if the episode is over."""
         for turns_left in reversed(range(max_turns)):
-            sampled = await engine.generate(version, [tuple(chat)], 1, next(seeds))
+            sampled = await engine.generate(version, [tuple(chat)], 1, next(seeds), images=[images] if images else ())
             assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
             turn = sampled.completions[0][0]
             is_cut = turn.finish_reason == "length"

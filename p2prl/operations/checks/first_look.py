@@ -162,7 +162,7 @@ async def _complete(
     try:
         await rollouts.start()
         assert engine.version is not None
-        sampled = await engine.generate(engine.version, [prompt], count, 0)
+        sampled = await engine.generate(engine.version, [prompt], count, 0, images=[images] if images else ())
         assert isinstance(sampled, Generated), "nobody else changes this engine's version"
         return tuple(completion.token_ids for completion in sampled.completions[0])
     except P2prlError as error:

@@ -98,6 +98,11 @@ def test_images_are_placed_as_other_trainers_place_them(read, row, prompt):
     assert read(row) == [prompt]
 
 
+def test_a_name_finds_its_file_however_its_accents_are_encoded(read, tmp_path):
+    (tmp_path / "data" / "cafe\u0301.png").write_bytes(plain("red"))
+    assert read({"question": "Q", "image": "caf\u00e9.png"}) == ["(red)Q"]
+
+
 def test_parquet_has_its_images_as_bytes_and_pads_parts(read):
     row = {"prompt": user(ASK | {"image": None}, PLACE), "image": {"bytes": plain("blue"), "path": "gone.png"}}
     assert read(row, suffix=".parquet") == ["Q(blue)"]
