@@ -12,7 +12,7 @@ COLOURS = ("red", "green", "blue", "orange", "purple")
 MAX_SHAPES = 5
 CELLS = 4  # on each side; a cell has at most one shape
 CELL_PIXELS = 128
-NUM_ROWS = {"train": 400, "test": 100}
+NUM_ROWS = {"train": 60, "test": 60}  # A CPU takes seconds for each new image.
 
 
 def draw(count: int, source: random.Random) -> Image.Image:
