@@ -153,7 +153,7 @@ def _continues_sum(request: protocol.Request) -> bool:
             return not request.is_first
         case protocol.Train():
             return request.is_summed
-    return not isinstance(request, protocol.Follow | protocol.Audit | protocol.Show | protocol.EndTurn)
+    return not isinstance(request, protocol.Follow | protocol.Audit | protocol.EndTurn)
 
 
 def reply_to(server: RequestServer, request: protocol.Request) -> protocol.Reply:
