@@ -28,7 +28,11 @@ def sees(prompts, completions, completion_ids, image, red, **columns):
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
-    return vision.write("idefics3", tmp_path_factory.mktemp("model") / "tiny")
+    folder = vision.write("idefics3", tmp_path_factory.mktemp("model") / "tiny")
+    config = json.loads((folder / "config.json").read_text())
+    config["text_config"]["max_position_embeddings"] = 4096  # The schema of a tool takes a token for each byte.
+    (folder / "config.json").write_text(json.dumps(config))
+    return folder
 
 
 def rows(reds, question="Red?", **columns):
@@ -93,3 +97,33 @@ def test_the_commands_take_and_write_images(tmp_path, model):
     p2prl(home, "generate", "teacher.toml", "--trust-code", *teach)
     p2prl(home, "recipe", "new", "pupil", "--from", "red.toml", "--demonstrations", "solved.jsonl")
     assert len(recipes.load(tmp_path / "pupil.toml").image_files) == 2
+
+
+TOOLS = '''
+from PIL import Image
+
+def double(number: int) -> int:
+    """Double it.
+
+    Args:
+        number: Any.
+    """
+    return 2 * number
+
+def zoom() -> Image.Image:
+    """Look closer."""
+
+def sees(completions, image, **columns):
+    return [float(each.width) for each in image]
+'''
+
+
+@pytest.mark.long
+def test_tools_work_beside_an_image_unless_they_return_one(tmp_path, model):
+    file = tmp_path / "tools.py"
+    file.write_text(TOOLS)
+    with pytest.raises(api.ConfigError, match="zoom returns an image"):
+        make(tmp_path, model, rewards=f"{file}:sees", tools=f"{file}:zoom")
+    path = make(tmp_path, model, rewards=f"{file}:sees", tools=f"{file}:double", trust_code=False)
+    report = json.loads(p2prl(tmp_path / "founder", "generate", str(path), "--count", "1", "--trust-code", "--json"))
+    assert report["reward_mean"] == 64 and report["groups"][0]["prompt"].startswith("[image ")
