@@ -63,6 +63,12 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     may_keep_base: bool = False
     num_groups: int = 1
     trainer_bytes: int = 0
+    image_tokens: int = 0  # A prompt's image takes these tokens, and the tower's activations these bytes.
+    image_bytes: int = 0
+
+    @property
+    def min_context(self) -> int:
+        return self.max_new_tokens + MIN_PROMPT + self.image_tokens
 
 
 class Machine(msgspec.Struct, frozen=True):
@@ -234,7 +240,7 @@ def _fit(
     copied = model.num_shared if kind.copies_shared else 0  # it stores tied embeddings twice
     weights_bytes = (model.weights_bytes(dtype) + int(copied * PRECISIONS[dtype])) // num_gpus
     share_bytes = int(SHARE[device] * machine.free_bytes)
-    usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
+    usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes - wish.image_bytes
     position_bytes = model.position_bytes(dtype, may_pad=kind is TRANSFORMERS) // num_gpus
     state_bytes = (STATE_ROOM if kind is TRANSFORMERS else STATE_COPIES) * model.state_bytes
     state_tokens = math.ceil(state_bytes / max(1, num_gpus * position_bytes))
@@ -250,14 +256,14 @@ def _fit(
     # An engine with a paged cache keeps one block for itself.
     num_blocks = max(0, (batch_tokens - group_states) // needs.block - (needs.block > 1))
     context = min(model.max_positions, num_blocks // wish.group_size * needs.block)
-    if context < min(model.max_positions, wish.max_new_tokens + MIN_PROMPT):
+    if context < min(model.max_positions, wish.min_context):
         return None
     if needs.compiles and context < model.max_positions:
         # The context is in the key of compiled code, so it must not follow small changes of the free memory.
         step = 2 ** max(0, context.bit_length() - 3)  # round down to three significant bits
-        context = max(context // step * step, wish.max_new_tokens + MIN_PROMPT)
+        context = max(context // step * step, wish.min_context)
     cache_bytes = batch_tokens * position_bytes
-    needed_bytes = weights_bytes + base_bytes + cache_bytes + needs.overhead_bytes
+    needed_bytes = weights_bytes + base_bytes + cache_bytes + needs.overhead_bytes + wish.image_bytes
     total_bytes = machine.total_bytes
     share = needed_bytes / total_bytes if total_bytes else 0.0
     return Plan(
@@ -280,7 +286,7 @@ def _fit(
 def _base_bytes(kind: EngineKind, wish: Wish, model: Model, usable: int, position_bytes: int) -> int:
     """Return the size of the base model's copy, or 0. Generating a batch in two parts would cost more than the copy saves."""
     base_bytes = model.weights_bytes("bfloat16")
-    length = max(wish.num_groups * (wish.max_new_tokens + MIN_PROMPT), wish.max_new_tokens + LONG_PROMPT)
+    length = max(wish.num_groups * wish.min_context, wish.max_new_tokens + LONG_PROMPT)
     batch_bytes = wish.group_size * (length * position_bytes + wish.num_groups * STATE_COPIES * model.state_bytes)
     fits = base_bytes + wish.trainer_bytes + batch_bytes <= usable
     return base_bytes if wish.may_keep_base and kind.name in BUILT_IN and fits else 0
@@ -288,7 +294,7 @@ def _base_bytes(kind: EngineKind, wish: Wish, model: Model, usable: int, positio
 
 def _min_batch_tokens(wish: Wish, context: int, block: int) -> int:
     """Return the size of a cache that holds one group in whole blocks, plus the engine's own block."""
-    needed = min(context, wish.max_new_tokens + MIN_PROMPT)
+    needed = min(context, wish.min_context)
     return (wish.group_size * -(-needed // block) + (block > 1)) * block
 
 

@@ -25,6 +25,7 @@ from p2prl.models.shape import Shape
 from p2prl.planning import transfers
 from p2prl.planning.engine import IDLE_GPU_SHARE, MIN_PROMPT, Machine, Model, Plan, Wish, decide, saturating_rows
 from p2prl.planning.hardware import free_memory, model_of
+from p2prl.planning.images import image_cost
 from p2prl.planning.resources import child_threads, delta_share, min_free_bytes, torchrun_world_size
 from p2prl.planning.trainer import (
     GRADIENT_BYTES,
@@ -266,6 +267,7 @@ def spare_ram(plan: MachinePlan, role: str) -> int:
 
 def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | None = None) -> MachinePlan:
     """Plan for any hardware. `wish`: the engine settings that the node's config asks for."""
+    image = image_cost(recipe.model.images)
     wish = msgspec.structs.replace(
         wish or Wish(),
         group_size=recipe.sampling.max_group_size,
@@ -273,6 +275,8 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         dictated=recipe.sampling.is_verifiable,
         precisions=recipe.sampling.precisions,
         num_groups=recipe.learner.groups_per_step,
+        image_tokens=image.num_tokens,
+        image_bytes=image.activation_bytes,
     )
     if recipe.learner.compute == "auto" and hardware.machine.device == "cuda" and "bfloat16" in hardware.machine.dtypes:
         recipe = _with_learner(recipe, compute="bfloat16")
@@ -281,6 +285,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     needed = learner_memory_use(
         shape, recipe.learner, _min_micro_batch(recipe, shape), norms=needs_norms(recipe.objective)
     ).total + _sum_bytes(recipe, shape)
+    needed += image.trainer_bytes(shape, recipe.learner.compute)
     engine_limit = 0
     fit = _fit_learner(recipe, shape, hardware, engine)
     if fit.why_not and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
@@ -435,6 +440,7 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     sum_bytes = _sum_bytes(recipe, shape) // num_gpus if leads and not takes_turns else 0
     copy_bytes = WEIGHT_BYTES * shape.num_in_layers if engine.base_bytes and not shape.is_quantised else 0
     may_checkpoint = device == "cuda" and not learner.gradient_checkpointing
+    at_work_bytes = image_cost(recipe.model.images).trainer_bytes(shape, learner.compute)
     checkpointing = learner.model_copy(update={"gradient_checkpointing": True})
     memory_use = partial(learner_memory_use, shape, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus)
     while True:
@@ -444,7 +450,7 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
             needed = max(needed, memory_use(checkpointing, checkpointed), key=lambda each: each.total)
         optimiser = 0 if takes_turns else needed.optimiser
         use = msgspec.structs.replace(
-            needed, weights=needed.weights + copy_bytes, optimiser=optimiser, other=other + sum_bytes
+            needed, weights=needed.weights + copy_bytes + at_work_bytes, optimiser=optimiser, other=other + sum_bytes
         )
         floor = MIN_MICRO_BATCH if may_checkpoint and tokens <= min_tokens else min_tokens
         if use.total <= available_bytes or tokens == floor:
@@ -479,7 +485,8 @@ def _best_micro_batch(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
 
 def _min_micro_batch(recipe: Recipe, shape: Shape) -> int:
     """Return the smallest micro-batch, in tokens, that holds one completion."""
-    return max(MIN_MICRO_BATCH, min(shape.max_positions, recipe.max_completion_tokens + MIN_PROMPT))
+    length = recipe.max_completion_tokens + MIN_PROMPT + image_cost(recipe.model.images).num_tokens
+    return max(MIN_MICRO_BATCH, min(shape.max_positions, length))
 
 
 def _num_tokens(recipe: Recipe) -> int:
@@ -518,7 +525,17 @@ def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) 
         step_s = memory_bound_s + compute_bound_s / CPU_SHARE + host_s
     else:
         step_s = max(max(memory_bound_s, compute_bound_s) / SAMPLING_SHARE, host_s)
-    return _usual_tokens(recipe) / num_rows * step_s / num_engines
+    share = CPU_SHARE if hardware.machine.device == "cpu" else LEARN_SHARE
+    images_s = _image_flops(recipe, shape, num_passes=1) / (share * speed.flops * engine.num_gpus)
+    return (_usual_tokens(recipe) / num_rows * step_s + images_s) / num_engines
+
+
+def _image_flops(recipe: Recipe, shape: Shape, num_passes: float) -> float:
+    """Return the work of a step's images, each of which runs once through the tower, and whose tokens run like others."""
+    image = image_cost(recipe.model.images)
+    return recipe.learner.groups_per_step * (
+        image.tower_flops(shape) + 2 * num_passes * shape.num_active * image.num_tokens
+    )
 
 
 def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int) -> float:
@@ -531,7 +548,7 @@ def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int)
         passes += max(0.0, 1 - pass_tokens / group_tokens)
     is_cpu = hardware.machine.device == "cpu"
     flops = hardware.num_gpus * (CPU_SHARE if is_cpu else LEARN_SHARE) * hardware.speed.flops
-    training_s = 2 * passes * shape.num_active * _usual_tokens(recipe) / flops
+    training_s = (2 * passes * shape.num_active * _usual_tokens(recipe) + _image_flops(recipe, shape, passes)) / flops
     num_rounds = -(-_usual_tokens(recipe) // (pass_tokens * hardware.num_gpus))
     unpack_s = transfers.unpack_s(
         shape, learner, hardware.speed.bytes_per_s, has_residuals=recipe.merges_with_residuals

@@ -25,6 +25,7 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.lora_rule import lora_of
 from p2prl.planning.engine import Plan, Wish, after_kill
+from p2prl.planning.images import image_cost
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Pixels, Tokens, Version
@@ -157,6 +158,7 @@ class EngineClient:
         may_keep_base = lock is not None and lock.may_keep_base and self._choice.may_keep_base
         if not self.sleeps:  # Beside a trainer, the machine's plan has already asked this.
             may_keep_base &= recipe.learner.training == "lora"
+        image = image_cost(recipe.model.images)
         setup = self._setup = messages.Setup(
             source=recipe.model.source,
             models_cache=str(self._home.models),
@@ -167,6 +169,8 @@ class EngineClient:
             compiles=self._choice.compiles,
             lora=lora_of(recipe),
             images=recipe.model.image_settings,
+            image_tokens=image.num_tokens,
+            image_bytes=image.activation_bytes,
             device="cuda" if self.plan.device == "cuda" else "auto",
             dtype=config.dtype,
             group_size=recipe.sampling.max_group_size,

@@ -1,7 +1,11 @@
 """Prompts with images against plain transformers: tokens, the engine, the trainer's paths, audits and the export."""
 
+import json
+import pickle
 import re
 import shutil
+import subprocess
+import sys
 from functools import cache
 from importlib.util import find_spec
 from types import SimpleNamespace
@@ -13,6 +17,8 @@ from msgspec.structs import replace
 
 from p2prl.errors import ConfigError
 from p2prl.groups.prompt_assignment import numbers_of
+from p2prl.learner.committee.leader import unit_of
+from p2prl.learner.images import with_images
 from p2prl.models.export.card import Training
 from p2prl.models.export.export import Request, export
 from p2prl.models.images.families import write_processor_files
@@ -20,11 +26,13 @@ from p2prl.models.images.processor import as_picture
 from p2prl.models.load import load_tokenizer, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.planning.engine import Plan
-from p2prl.records import Pixels, Sampling, Trajectory, Version
+from p2prl.planning.images import image_cost
+from p2prl.recipe.sections import ImagesSection
+from p2prl.records import Pixels, Prompt, Sampling, Trajectory, Version
 from p2prl.rollout.messages import Probe, Setup
 from p2prl.rollout.probe import Prober
 from p2prl.rollout.transformers_engine import open_engine
-from p2prl.step_records import Episode, StepInput
+from p2prl.step_records import Episode, PartFile, StepInput
 from p2prl.trainer import protocol, warm_start
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import all_logprobs, run_micro_batch
@@ -34,6 +42,7 @@ from p2prl.trainer.step import compute_gradient
 from p2prl.trainer.trainer import Trainer
 from p2prl.trust.audits import LOG_LIMIT, log_likelihood_ratio
 from tests import factories, families, vision
+from tests.several_ranks import run_ranks
 from tests.snapshots import train_request
 
 pytestmark = pytest.mark.slow
@@ -114,7 +123,7 @@ def sampled_logprobs(step):
 
 
 def policy_of(case, objective=None, **learner):
-    sections = {"learner": {"learning_rate": 1e-2} | learner, "objective": objective or {}}
+    sections = {"learner": {"learning_rate": 1e-2, "part_share": 1.0} | learner, "objective": objective or {}}
     recipe = vision.recipe_of(case.folder, case.cache, **sections)
     policy = Policy.load(recipe, case.cache)
     policy.images.show(image for images in IMAGES for image in images)
@@ -135,6 +144,29 @@ def test_a_prompt_has_the_tokens_of_the_processor_without_its_pixels(case):
     assert case.prompts == [tuple(inputs["input_ids"][0].tolist()) for inputs in case.inputs]
     assert case.prompts[0] == case.prompts[1]
     assert case.tokenizer.images.processor.image_processor.backend == "pil", "which is the same beside torchvision"
+
+
+def test_the_environment_encodes_every_family_without_torch(tmp_path_factory):
+    cases = [prepared_case(name, tmp_path_factory.getbasetemp() / name) for name in vision.CASES]
+    code = (
+        "import json, sys; from pathlib import Path; from p2prl.models.load import load_tokenizer; "
+        "sys.modules['torch'] = None; text, models = json.load(sys.stdin); "
+        "print(json.dumps([load_tokenizer(name, Path(cache), how).encode_prompt(text) for name, cache, how in models]))"
+    )
+    models = [(each.recipe.model.source, str(each.cache), each.recipe.model.tokenizer_options) for each in cases]
+    printed = subprocess.check_output(
+        [sys.executable, "-c", code], input=json.dumps([vision.question(IMAGES[2]), models]), text=True
+    )
+    assert json.loads(printed) == [list(each.prompts[2]) for each in cases]
+
+
+@every_family
+def test_vllm_gets_one_placeholder_for_each_image_and_later_turns_as_they_were_sampled(case):
+    no_text = tuple(case.tokenizer.encode_plain("\u00e9")[:1])  # half of a character
+    short = case.tokenizer.images.collapse(case.prompts[2] + no_text, IMAGES[2])
+    placeholder = vision.CASES[case.family.name][2]
+    text = f"user: {placeholder}and {placeholder}and How many?<end>assistant: "
+    assert short == [*case.tokenizer.encode_plain(text), *no_text]
 
 
 @smolvlm
@@ -204,6 +236,62 @@ def test_an_objective_of_whole_groups_or_score_norms_has_one_gradient_at_any_siz
         recipe, policy = policy_of(case, {"name": name}, micro_batch_tokens=size)
         gradients.append(compute_gradient(policy, collate(case.step, 1), recipe).gradient)
     assert_same_gradient(*gradients)
+
+
+def gradient_norm(ranks, folder):
+    recipe, step = pickle.loads((folder / "given").read_bytes())
+    policy = Policy.load(recipe, folder / f"cache {ranks.number}", ranks=ranks)
+    policy.images.show(image for images in IMAGES for image in images)
+    with ranks.in_lockstep():
+        return policy.gradient_norm(compute_gradient(policy, collate(step, 1), recipe).gradient)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("case", ["qwen3_vl"], indirect=True)
+def test_two_ranks_have_the_gradient_of_one(case, tmp_path):
+    recipe, policy = policy_of(case)
+    (tmp_path / "given").write_bytes(pickle.dumps((recipe, case.step)))
+    alone = policy.gradient_norm(compute_gradient(policy, collate(case.step, 1), recipe).gradient)
+    assert run_ranks(gradient_norm, 2, tmp_path) == pytest.approx([alone] * 2, rel=EXACT)
+
+
+@smolvlm
+async def test_a_committee_gets_its_images_from_the_nodes_own_environment(case, tmp_path, monkeypatch):
+    monkeypatch.setattr(ImagesSection, "per_message", 2)
+    recipe, reference = policy_of(case)
+    trainer = Trainer(recipe, Policy.load(recipe, case.cache), tmp_path)
+    stored = {image.hash: image for images in IMAGES for image in images}
+
+    class Environment:
+        async def prompts(self, indices):
+            return [Prompt(index, "", case.prompts[index], case.step.images[index]) for index in indices]
+
+        async def pixels(self, hashes):
+            assert len(hashes) <= 2
+            return tuple(stored[name] for name in hashes)
+
+    async def plain_request(make):
+        return trainer.handle(make(1))
+
+    request = with_images(plain_request, Environment(), recipe)
+    step = replace(case.step, images={})
+    own, other = unit_of(step, step.group_ids[:2]), unit_of(step, step.group_ids[2:])
+    path = str(tmp_path / "part")
+    await request(lambda number: protocol.Compute(number, other, path))
+    assert isinstance(await request(lambda number: protocol.Check(number, other, path)), protocol.Checked)
+    await request(lambda number: protocol.Add(number, replace(other, parts=(PartFile(path, 2),)), is_first=True))
+    await request(lambda number: protocol.Add(number, own, is_first=False))
+    summed = replace(train_request(1, unit_of(step, other.group_ids + own.group_ids), tmp_path), is_summed=True)
+    shared = (await request(lambda number: summed)).report
+    alone = Trainer(recipe, reference, tmp_path).handle(train_request(2, case.step, tmp_path)).report
+    assert shared.metrics["grad_norm"] == pytest.approx(alone.metrics["grad_norm"], rel=0.02)
+    assert max(abs(ratio) for group in shared.log_ratios for ratio in group) < 0.01
+
+
+@every_family
+def test_a_plan_counts_about_the_tokens_of_the_largest_image(case):
+    num_tokens = case.tokenizer.encode_prompt(vision.question([vision.noise(0, 96, 96)])).count(vision.FIRST_SPECIAL)
+    assert num_tokens <= image_cost(case.recipe.model.images).num_tokens <= 4 * num_tokens
 
 
 @every_family

@@ -5,8 +5,10 @@ only on the image's size, so a prompt is encoded without its pixels.
 """
 
 import inspect
+import operator
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -74,13 +76,15 @@ class ImageProcessor:
         return first + "".join(self._expansion(*size) + after for size, after in zip(sizes, rest, strict=True))
 
     def collapse(self, ids: Sequence[int], images: Sequence[Pixels]) -> list[int]:
-        """Undo `expand` in a prompt's tokens."""
-        rest = self._decode(ids)
+        """Undo `expand` in a prompt's tokens. Those of later turns stay as they were sampled."""
+        text = rest = self._decode(ids)
         done = ""
         for image in images:
             before, _, rest = rest.partition(self._expansion(image.width, image.height))
             done += before + self._placeholder
-        return list(self.processor.tokenizer(done + rest, add_special_tokens=False)["input_ids"])
+        short, long = self.processor.tokenizer([done + rest, text], add_special_tokens=False)["input_ids"]
+        num_equal = sum(takewhile(bool, map(operator.eq, long, ids)))
+        return [*short[: len(short) - len(long) + num_equal], *ids[num_equal:]]
 
     def _compute_expansion(self, width: int, height: int) -> str:
         from PIL import Image

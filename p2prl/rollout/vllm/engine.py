@@ -6,7 +6,7 @@ the cache cleared, the weights are read in place, then generation goes on and ma
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Coroutine, Iterable, Sequence
+from collections.abc import AsyncGenerator, Coroutine, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -16,10 +16,11 @@ from blake3 import blake3
 
 from p2prl.errors import EngineError
 from p2prl.groups.prompt_assignment import Numbers
+from p2prl.models.images.processor import as_picture
 from p2prl.models.stop_strings import StopStrings
 from p2prl.planning.engine import MIN_PROMPT, STATE_COPIES, Plan
 from p2prl.records import Completion, Sampling, Version
-from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Stamps, check_request, make_completion, numbers_of_row
+from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Images, Stamps, check_request, make_completion, numbers_of_row
 from p2prl.rollout.vllm.admission import CacheLayout, Slot, Slots, UsualLength
 from p2prl.rollout.vllm.first_error import take_first_error
 from p2prl.rollout.vllm.internals import has_queued_outputs
@@ -195,6 +196,7 @@ class VllmEngine:
         sampling: Sampling,
         seed: int,
         numbers: Sequence[Numbers] = (),
+        images: Sequence[Images] = (),
     ) -> Drawn:
         """Complete prompts that were chosen for `version`, as `engine.Engine.generate` does."""
         check_request(prompts, num_completions, sampling, self._stops.strings)
@@ -216,6 +218,7 @@ class VllmEngine:
                     f"{request_id}-{row}",
                     versions,
                     prompt,
+                    self._image_inputs(prompt, images[row] if images else ()),
                     sampling,
                     row_randomness[row * num_completions :][:num_completions],
                 )
@@ -225,6 +228,17 @@ class VllmEngine:
         finally:
             del self._versions_by_request[request_id]
             self._ended.set()
+
+    def _image_inputs(self, prompt: Sequence[int], images: Images) -> dict[str, Any]:
+        """vLLM expands the placeholder of each image itself, and would expand those that it finds expanded again."""
+        if not images:
+            return {}
+        assert self._weights.processor is not None, "only a recipe with images has some"
+        return {
+            "prompt_token_ids": self._weights.processor.collapse(prompt, images),
+            "multi_modal_data": {"image": [*map(as_picture, images)]},
+            "multi_modal_uuids": {"image": [image.hash.hex() for image in images]},
+        }
 
     def _check_room(self, num_prompt: int, num_completions: int, sampling: Sampling) -> None:
         if num_prompt + sampling.max_new_tokens > self.context:
@@ -244,6 +258,7 @@ class VllmEngine:
         name: str,
         versions: list[Version],
         prompt: Sequence[int],
+        image_inputs: dict[str, Any],
         sampling: Sampling,
         row_randomness: Sequence[Randomness],
     ) -> list[Completion]:
@@ -255,7 +270,7 @@ class VllmEngine:
             if self.version != versions[0]:
                 return []
             completions = (
-                self._complete(f"{name}-{number}", versions, prompt, sampling, randomness, slot)
+                self._complete(f"{name}-{number}", versions, prompt, image_inputs, sampling, randomness, slot)
                 for number, randomness in enumerate(row_randomness)
             )
             group = await _gather(completions)
@@ -267,6 +282,7 @@ class VllmEngine:
         name: str,
         versions: list[Version],
         prompt: Sequence[int],
+        image_inputs: dict[str, Any],
         sampling: Sampling,
         randomness: Randomness,
         slot: Slot,
@@ -279,7 +295,7 @@ class VllmEngine:
         reason = None
         hit_stop_string = False
         try:
-            async with aclosing(self.parts(name, prompt, sampling, randomness)) as parts:
+            async with aclosing(self.parts(name, prompt, sampling, randomness, image_inputs)) as parts:
                 async for part in parts:
                     assert self.version is not None
                     if part.token_ids and not token_ids:
@@ -310,14 +326,23 @@ class VllmEngine:
         return False
 
     async def parts(
-        self, name: str, prompt: Sequence[int], sampling: Sampling, randomness: Randomness
+        self,
+        name: str,
+        prompt: Sequence[int],
+        sampling: Sampling,
+        randomness: Randomness,
+        image_inputs: Mapping[str, Any] = {},
     ) -> AsyncGenerator[Any]:
         """Yield one completion's tokens as vLLM samples them; closing the generator ends the completion in vLLM too."""
-        request = {"prompt_token_ids": list(prompt)}
+        request = {"prompt_token_ids": list(prompt), **image_inputs}
         params = sampling_params(sampling, randomness, len(prompt), self._stop_ids)
         sampled = self._llm.generate(request, params, request_id=name)
         async with aclosing(sampled) as outputs:
             async for output in outputs:
+                if image_inputs and list(output.prompt_token_ids) != list(prompt):
+                    raise EngineError(
+                        "vLLM gives an image other tokens than the trainer; set rollout.engine = transformers"
+                    )
                 yield output.outputs[0]
 
 

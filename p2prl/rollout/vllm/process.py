@@ -49,7 +49,7 @@ def run(
                 setup,
                 plan,
                 files,
-                Folders(files, scratch, setup.lora, keeps_base=bool(plan.base_bytes)),
+                Folders(files, scratch, setup.lora, keeps_base=bool(plan.base_bytes), images=setup.images),
                 server or Server,
                 requests,
             )
@@ -163,11 +163,15 @@ class Server:
                 if engine.version != version:
                     return messages.Outdated(id, engine.version)
                 started = time.monotonic()
-                sampled = await engine.generate(version, prompts, num_completions, sampling, seed, numbers)
+                sampled = await engine.generate(
+                    version, prompts, num_completions, sampling, seed, numbers, **request.image_argument
+                )
                 capacity = engine.max_completions(sampling.max_new_tokens)
                 return messages.generated(id, sampled, time.monotonic() - started, capacity)
             case Probe(id, _, version) if (prober := self.prober) is not None:
-                sampled = await engine.generate(version, prober.prompts, NUM_COMPLETIONS, prober.sampling, seed=0)
+                sampled = await engine.generate(
+                    version, prober.prompts, NUM_COMPLETIONS, prober.sampling, seed=0, **prober.image_argument
+                )
                 return messages.Probed(id, await asyncio.to_thread(prober.gap, request, sampled.completions))
             case _:
                 raise EngineError(f"a {type(request).__name__} is out of place here")

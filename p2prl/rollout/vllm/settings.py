@@ -71,7 +71,6 @@ def engine_args(plan: Plan, max_num_seqs: int, weights: Folders, sleeps: bool, v
         logprobs_mode="processed_logits" if verifiable else "processed_logprobs",
         logits_processors=[LOGITS_PROCESSOR] if verifiable else None,
         generation_config="vllm",  # A model folder's defaults are not the recipe's.
-        skip_tokenizer_init=True,
         enable_sleep_mode=sleeps and plan.device == "cuda",
         disable_log_stats=True,
         **weights.loader_args(),

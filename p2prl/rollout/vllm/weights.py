@@ -8,6 +8,7 @@ head) are supplied as two tensors: vLLM's in-place reload updates only the first
 would keep a packed copy of the old output head.
 """
 
+import math
 import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -22,12 +23,14 @@ from filelock import FileLock, Timeout
 
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.models import architecture
+from p2prl.models.images.families import write_processor_files
+from p2prl.models.images.processor import ImageProcessor
 from p2prl.models.load import WEIGHTS_NAME, ModelFiles
 from p2prl.models.lora import HALVES, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.state import open_state
 from p2prl.models.tensors import map_state
-from p2prl.records import Version
+from p2prl.records import MAX_IMAGES, Version
 
 MERGE_NAME = "merge.msgpack"
 # Overrides of the model's config. The trainer's output head is float32 too.
@@ -104,8 +107,19 @@ def version_tensors(
 class Folders:
     """Makes the folder of the newest version in `scratch`, and has vLLM read it."""
 
-    def __init__(self, files: ModelFiles, scratch: Path, lora: Lora | None, *, keeps_base: bool = False) -> None:
+    def __init__(
+        self,
+        files: ModelFiles,
+        scratch: Path,
+        lora: Lora | None,
+        *,
+        keeps_base: bool = False,
+        images: Mapping[str, Any] = {},
+    ) -> None:
+        """`images`: the recipe's `image_settings`. With them, vLLM runs the image tower too."""
         assert files.folder is not None
+        self._images = images
+        self.processor = ImageProcessor(files.folder, images) if images else None
         self._keeps_base = keeps_base
         self._base = files.weights
         self._folder = files.folder
@@ -119,6 +133,8 @@ class Folders:
         if architecture.is_multimodal(architecture.read_config(self._folder, "the base model")):
             self._text_module.config.architectures = [type(self._text_module).__name__]
             self._text_module.config.save_pretrained(self._scratch)
+        if self._images:
+            write_processor_files(self._folder, self._images, self._scratch)
         for path in self._folder.iterdir():
             if path.name != WEIGHTS_NAME and not (self._scratch / path.name).exists():
                 (self._scratch / path.name).symlink_to(path.absolute())
@@ -128,11 +144,19 @@ class Folders:
         """Return the arguments of vLLM's engine that have `loader.VersionLoader` read the folder."""
         runs_whole_model = self._text_module is self._module
         prefixes = {"": ""} if runs_whole_model else architecture.text_prefixes(self._module, self._text_module)
-        return {
+        side = math.isqrt(self._images.get("max_pixels", 0))
+        for_images = {
+            "limit_mm_per_prompt": {"image": {"count": MAX_IMAGES, "width": side, "height": side}, "video": 0},
+            "mm_processor_cache_gb": 0,  # It would take gigabytes, and a weight update clears it in mid-request.
+        }
+        for_text = {
+            "language_model_only": architecture.is_multimodal(self._text_module.config),
+            "skip_tokenizer_init": True,
+        }
+        return (for_images if self._images else for_text) | {
             "load_format": LOAD_FORMAT,
             "worker_extension_cls": "p2prl.rollout.vllm.loader.Extension",
             "model_loader_extra_config": {"prefixes": prefixes, "repeated": self._repeated},
-            "language_model_only": architecture.is_multimodal(self._text_module.config),
         }
 
     def __call__(self, weights: Path, version: Version) -> Path:
@@ -183,9 +207,9 @@ class Folders:
 
     @cached_property
     def _text_module(self) -> Any:
-        """Return the text part, which vLLM runs: it needs neither memory nor processors for images."""
-        is_multimodal = architecture.is_multimodal(self._module.config)
-        return (architecture.text_skeleton(self._module) if is_multimodal else None) or self._module
+        """Return what vLLM runs. For prompts without images that is the text part, which needs no tower or processor."""
+        has_idle_towers = architecture.is_multimodal(self._module.config) and not self._images
+        return (architecture.text_skeleton(self._module) if has_idle_towers else None) or self._module
 
     @cached_property
     def _repeated(self) -> dict[str, str]:

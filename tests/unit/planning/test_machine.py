@@ -8,11 +8,12 @@ from hypothesis import strategies as st
 from benchmarks.recipes import plain_recipe
 from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
-from p2prl.models.shape import BUILTIN, MODELS, SMOLLM2
+from p2prl.models.shape import BUILTIN, MODELS, SMOLLM2, family_shapes
 from p2prl.planning.engine import MIN_PROMPT, Machine, Wish
 from p2prl.planning.machine import CPU_OVERHEAD, KNOWN_GPUS, Hardware, MachinePlan, apply_plan, make_plan
 from p2prl.planning.trainer import saturating_tokens
 from p2prl.recipe import Recipe
+from p2prl.recipe.sections import ImagesSection
 
 QWEN = plain_recipe("qwen-five-tasks")[0]
 RANKS = {"relay": 0, "rollout": 1, "learner": 1, "full": 2}
@@ -51,6 +52,17 @@ def test_what_the_learner_keeps_between_its_turns_must_fit_into_ram() -> None:
     assert make_plan(recipe_of("full"), MODELS["Qwen3 0.6B"], on_gpu(24 * 10**9, needed)).role == "full"
     poor = make_plan(recipe_of("full"), MODELS["Qwen3 0.6B"], on_gpu(24 * 10**9, needed - 1))
     assert poor.role == "rollout" and "RAM" in poor.no_learner
+
+
+def test_images_cost_the_trainer_a_tower_and_both_sides_time() -> None:
+    shape = next(each for each in family_shapes().values() if each.size > each.num_in_trainer)
+    text = recipe_of("lora")
+    images = ImagesSection(max_pixels=768**2, image_processor={"patch_size": 16})
+    seeing = text.model_copy(update={"model": text.model.model_copy(update={"images": images})})
+    large = Hardware(Machine("cpu", 10**11, frozenset(["transformers"])), 10**11)
+    without, made = (make_plan(recipe, shape, large) for recipe in (text, seeing))
+    assert made.learner_memory.weights > without.learner_memory.weights + 2 * (shape.size - shape.num_in_trainer)
+    assert made.draw_s > without.draw_s and made.learn_s > without.learn_s
 
 
 def test_a_small_machine_without_a_gpu_runs_the_demo() -> None:
