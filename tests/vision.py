@@ -76,6 +76,7 @@ def write(name, folder):
     named = dict(zip(("image_token", "boi_token", "eoi_token"), tokens, strict=False)) if name == "gemma3" else {}
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     tokenizer.add_tokens(list(tokens), special_tokens=True)
+    tokenizer.add_tokens(["\n" * count for count in range(1, 5)])  # as in Gemma's vocabulary
     tokenizer.save_pretrained(folder)
     config = folder / "tokenizer_config.json"
     config.write_text(json.dumps(json.loads(config.read_text()) | named))

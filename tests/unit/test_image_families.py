@@ -1,6 +1,7 @@
 """Prompts with images against plain transformers: tokens, the engine, the trainer's paths, audits and the export."""
 
 import json
+import math
 import pickle
 import re
 import shutil
@@ -75,15 +76,15 @@ def prepared_case(name, work):
     return case
 
 
-def engine_of(case, weights=None, version=None, lora=None):
+def engine_of(case, weights=None, version=None, lora=None, dtype="float32"):
     """Return an engine that has passed its probe with all shortcuts."""
     model = case.recipe.model
     setup = Setup(model.source, str(case.cache), (1,), 0, lora=lora, images=model.image_settings)
-    engine = open_engine(setup, Plan("transformers", "cpu", "float32", batch_tokens=4096))
+    engine = open_engine(setup, Plan("transformers", "cpu", dtype, batch_tokens=4096))
     probe = Probe(0, str(weights or case.files.weights), version or case.base)
     engine.load(weights or case.files.weights, probe.version)
-    probed = Prober(setup, case.files, "float32", engine.context).run(engine, probe)
-    assert probed.gap < EXACT and not probed.note
+    probed = Prober(setup, case.files, dtype, engine.context).run(engine, probe)
+    assert (probed.gap < EXACT or dtype != "float32") and not probed.note
     return engine
 
 
@@ -187,6 +188,15 @@ def test_a_prompt_that_the_model_cannot_read_is_refused(case, text, reason):
 @every_family
 def test_the_engine_matches_plain_transformers(case):
     assert_close(sampled_logprobs(case.step), plain_logprobs(case, case.step))
+
+
+@every_family
+def test_a_quantised_engine_and_a_trainer_in_bfloat16_read_images_too(case):
+    step = generate(case, engine_of(case, dtype="int8"))
+    recipe, policy = policy_of(case, compute="bfloat16", training="lora")
+    rows = collate(step, 1)
+    assert (all_logprobs(policy, rows, 4096)[rows.batch.mask] - sampled_logprobs(step)).abs().mean() < 0.1
+    assert 0 < policy.gradient_norm(compute_gradient(policy, rows, recipe).gradient) < math.inf
 
 
 @every_family
@@ -324,8 +334,9 @@ def test_a_step_reaches_the_engine_and_the_export(case, training, tmp_path, monk
     assert (sampled_logprobs(after) - plain_logprobs(case, after)).abs().max() > 0.01, "the step changed the policy"
     if case.family.name not in ("idefics3", "gemma3") and not find_spec("torchvision"):
         return  # The processors of the other families need it.
-    inputs = vision.plain_inputs(transformers.AutoProcessor.from_pretrained(target, backend="pil"), IMAGES[2])
-    torch.testing.assert_close(inputs, case.inputs[2])
+    processor = transformers.AutoProcessor.from_pretrained(target)
+    processor.image_processor = transformers.AutoImageProcessor.from_pretrained(target, backend="pil")
+    torch.testing.assert_close(vision.plain_inputs(processor, IMAGES[2]), case.inputs[2])
     monkeypatch.chdir(target)
     as_picture(IMAGES[0][0]).save("image.png")
     names = {}

@@ -16,13 +16,16 @@ class Family(NamedTuple):
     image_processor: str  # It uses Pillow, so that the pixels are the same with and without torchvision.
     max_pixels: int  # A new recipe gets this limit.
     token_types: str = ""  # This argument of the forward pass marks the images' tokens.
+    looks_ahead: bool = False  # An image's tokens attend to its later ones too.
 
 
 FAMILIES = {  # by the config's model_type
     "idefics3": Family("SmolVLM", "Idefics3Processor", "Idefics3ImageProcessorPil", 512**2),
     "qwen2_5_vl": Family("Qwen2.5-VL", "Qwen2_5_VLProcessor", "Qwen2VLImageProcessorPil", 768**2, "mm_token_type_ids"),
     "qwen3_vl": Family("Qwen3-VL", "Qwen3VLProcessor", "Qwen2VLImageProcessorPil", 768**2, "mm_token_type_ids"),
-    "gemma3": Family("Gemma 3", "Gemma3Processor", "Gemma3ImageProcessorPil", 896**2, "token_type_ids"),
+    "gemma3": Family(
+        "Gemma 3", "Gemma3Processor", "Gemma3ImageProcessorPil", 896**2, "token_type_ids", looks_ahead=True
+    ),
     "mistral3": Family("Mistral 3", "PixtralProcessor", "PixtralImageProcessorPil", 768**2),
 }
 _PROCESSOR_KEYS = ("image_seq_len", "image_seq_length", "patch_size", "spatial_merge_size")

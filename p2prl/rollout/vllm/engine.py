@@ -102,6 +102,10 @@ class VllmEngine:
         verifiable: bool,
     ) -> Self:
         """Start vLLM's processes, which blocks. Needs a running event loop, and `set_environment` before."""
+        if plan.device == "cpu" and weights.processor and weights.processor.family.looks_ahead:
+            raise EngineError(
+                "vLLM on a CPU lacks the attention of this model's images; set rollout.engine = transformers"
+            )
         from vllm import __version__ as vllm_version  # pyright: ignore[reportMissingImports, reportAttributeAccessIssue]
         from vllm.v1.engine.async_llm import AsyncLLM  # pyright: ignore[reportMissingImports]
 

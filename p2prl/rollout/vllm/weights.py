@@ -35,6 +35,10 @@ from p2prl.records import MAX_IMAGES, Version
 MERGE_NAME = "merge.msgpack"
 # Overrides of the model's config. The trainer's output head is float32 too.
 OVERRIDES = {"tie_word_embeddings": False, "head_dtype": "float32"}
+# vLLM's tower has a level that newer releases of transformers have dropped.
+GEMMA_TOWER = dict.fromkeys(
+    ("model.vision_tower.vision_model.", "model.vision_tower."), "model.vision_tower.vision_model."
+)
 LOAD_FORMAT = "p2prl"
 LOCK = ".lock"
 
@@ -144,10 +148,13 @@ class Folders:
         """Return the arguments of vLLM's engine that have `loader.VersionLoader` read the folder."""
         runs_whole_model = self._text_module is self._module
         prefixes = {"": ""} if runs_whole_model else architecture.text_prefixes(self._module, self._text_module)
+        if self._images and self._module.config.model_type == "gemma3":
+            prefixes = GEMMA_TOWER | prefixes
         side = math.isqrt(self._images.get("max_pixels", 0))
         for_images = {
             "limit_mm_per_prompt": {"image": {"count": MAX_IMAGES, "width": side, "height": side}, "video": 0},
             "mm_processor_cache_gb": 0,  # It would take gigabytes, and a weight update clears it in mid-request.
+            "mm_device_do_normalize": False,  # That would ignore what a processor's settings leave to its defaults.
         }
         for_text = {
             "language_model_only": architecture.is_multimodal(self._text_module.config),
