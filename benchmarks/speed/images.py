@@ -74,13 +74,19 @@ def trl_steps(recipe: Recipe, home: Home, rows: list[dict[str, Any]], options: d
 @click.command()
 @click.argument("recipe_file", type=Path)
 @click.argument("train_file", type=Path)
-@click.option("--home", "home_folder", type=Path, required=True, help="The home in which the recipe was made.")
+@click.option("--home", "home_folder", type=Path, help="The home in which the recipe was made, if not the usual one.")
 @click.option("--groups", default=2, show_default=True, help="In each step.")
 @click.option("--steps", default=3, show_default=True, help="Of p2prl. TRL makes one with each size of micro-batches.")
 @click.option("--micro-batch", "sizes", multiple=True, type=int, default=(1, 8), show_default=True, help="TRL's.")
 @click.option("--dtype", default="float32", show_default=True, help="TRL's. On a CPU with AMX, try bfloat16.")
 def main(
-    recipe_file: Path, train_file: Path, home_folder: Path, groups: int, steps: int, sizes: tuple[int, ...], dtype: str
+    recipe_file: Path,
+    train_file: Path,
+    home_folder: Path | None,
+    groups: int,
+    steps: int,
+    sizes: tuple[int, ...],
+    dtype: str,
 ) -> None:
     recipe = recipes.load(recipe_file)
     home = Home.locate(home_folder)

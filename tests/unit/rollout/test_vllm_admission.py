@@ -36,7 +36,7 @@ class ScriptedEngine(VllmEngine):
         super().__init__(llm, "", 16, (), stops, slots, None, False, CacheLayout(16, 0, True))
         self.version = factories.BASE
 
-    async def _complete(self, name, versions, prompt, sampling, randomness, slot):
+    async def _complete(self, name, versions, prompt, image_inputs, sampling, randomness, slot):
         self.running.add(slot)
         self.most_groups = max(self.most_groups, len(self.running))
         for _ in range(10):
