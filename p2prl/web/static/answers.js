@@ -141,8 +141,7 @@ function group({ version, name, reward_mean: mean, shown }, swarm, title) {
           <code>${version}</code>, by ${name}
         </span>
       </h2>
-      ${promptOf(shown.prompt)}
-      ${shown.error ? html`<p class="bad">${shown.error}</p>` : nothing}
+      ${promptOf(shown.prompt)} ${shown.error ? html`<p class="bad">${shown.error}</p>` : nothing}
       <ul class="completions">
         ${distinct(shown.answers).map(completion)}
       </ul>

@@ -770,7 +770,7 @@ async def test_a_prompts_image_stands_in_its_place(page):
 
         async def picture(name):
             asked.append(name)
-            return pictures.encode(Image.new("RGB", (800, 400), "red"))
+            return pictures.encode(Image.new("RGB", (800, 800), "red"))
 
         node.node.answers, node.node.picture = answers, picture
         assert (await page.context.request.get(f"{node.url}/api/v1/image?name=0123456789ab")).status == 401
@@ -782,5 +782,6 @@ async def test_a_prompts_image_stands_in_its_place(page):
         await expect(image).to_have_js_property("naturalWidth", 800)
         await expect(page.locator(".group .prompt")).to_have_text(f"Here: {HOSTILE} [image ../stop]")
         box = await image.bounding_box()
-        assert box["x"] + box["width"] <= PHONE["width"] and box["width"] == pytest.approx(2 * box["height"], abs=2)
+        assert box["x"] + box["width"] <= PHONE["width"] and box["width"] == pytest.approx(box["height"], abs=2)
+        assert await page.locator(".group .prompt").evaluate("text => text.scrollHeight <= text.clientHeight")
         assert set(asked) == {"0123456789ab"} and not complaints
