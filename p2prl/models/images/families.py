@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from p2prl.errors import ConfigError
 from p2prl.models.architecture import as_config_error
+from p2prl.records import MAX_STORED_PIXELS
 
 
 class Family(NamedTuple):
@@ -30,6 +31,18 @@ FAMILIES = {  # by the config's model_type
 }
 _PROCESSOR_KEYS = ("image_seq_len", "image_seq_length", "patch_size", "spatial_merge_size")
 _CLASS_KEYS = ("processor_class", "image_processor_type", "feature_extractor_type", "auto_map")
+MAX_SETTING = 4096  # for a side in pixels, an image's tokens, and any other number without a limit below
+MAX_TILES = 8  # on each side
+_LIMITS = {"patch_size": 64, "pan_and_scan_max_num_crops": 16} | dict.fromkeys(
+    ("merge_size", "spatial_merge_size", "temporal_patch_size"), 4
+)
+# Qwen's processor takes these as areas. The last two only make an image smaller.
+_AREAS = {
+    "min_pixels": MAX_STORED_PIXELS,
+    "shortest_edge": MAX_STORED_PIXELS,
+    "max_pixels": 2**53,
+    "longest_edge": 2**53,
+}
 
 
 def family_of(folder: Path | None) -> Family:
@@ -64,6 +77,16 @@ def image_settings(folder: Path | None, originals: Mapping[str, Path], max_pixel
         settings |= {"do_image_splitting": edge > tile, "size": {"longest_edge": edge}}
     own = {key: processor[key] for key in _PROCESSOR_KEYS if key in processor}
     return {"max_pixels": max_pixels, "processor": own, "image_processor": settings}
+
+
+def check_sizes(family: Family, value: Any, key: str = "", limit: int = MAX_SETTING) -> None:
+    """Raise ConfigError for settings with which one image could take any amount of memory. A stranger may have set them."""
+    limit = (_LIMITS | (_AREAS if family.image_processor.startswith("Qwen") else {})).get(key, min(limit, MAX_SETTING))
+    if isinstance(value, dict | list):
+        for name, inner in value.items() if isinstance(value, dict) else ((key, each) for each in value):
+            check_sizes(family, inner, name, limit)
+    elif isinstance(value, int | float) and abs(value) > limit:
+        raise ConfigError(f"{key} in model.images is {value:,}, and at most {limit:,} fit; lower it")
 
 
 def processor_template(originals: Mapping[str, Path]) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 
 from p2prl.errors import ConfigError
 from p2prl.models.architecture import as_config_error
-from p2prl.models.images.families import family_of
+from p2prl.models.images.families import MAX_TILES, check_sizes, family_of
 from p2prl.models.images.pixtral import PixtralProcessor
 from p2prl.records import MAX_IMAGES, Pixels
 
@@ -36,6 +36,7 @@ class ImageProcessor:
                 folder, local_files_only=True, trust_remote_code=False
             )
         family = self.family = family_of(folder)
+        check_sizes(family, [settings["processor"], settings["image_processor"]])
         plain: Any = (
             PixtralProcessor
             if family.processor == PixtralProcessor.__name__
@@ -53,6 +54,10 @@ class ImageProcessor:
                 tokenizer=tokenizer,
                 **{key: value for key, value in settings["processor"].items() if key in known},
             )
+            sizes = self.processor.image_processor  # It has the defaults too.
+            tile = getattr(sizes, "max_image_size", None) if getattr(sizes, "do_image_splitting", False) else None
+            if tile and sizes.size["longest_edge"] > MAX_TILES * tile["longest_edge"]:
+                raise ConfigError(f"size in model.images may be at most {MAX_TILES} times max_image_size; lower it")
         self._placeholder: str = self.processor.image_token
         self.max_pixels: int = settings["max_pixels"]
         self._expansion = lru_cache(1024)(self._compute_expansion)
