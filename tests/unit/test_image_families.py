@@ -22,8 +22,8 @@ from p2prl.learner.committee.leader import unit_of
 from p2prl.learner.images import with_images
 from p2prl.models.export.card import Training
 from p2prl.models.export.export import Request, export
-from p2prl.models.images.families import write_processor_files
-from p2prl.models.images.processor import as_picture
+from p2prl.models.images.families import FAMILIES, check_sizes, write_processor_files
+from p2prl.models.images.processor import ImageProcessor, as_picture
 from p2prl.models.load import load_tokenizer, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.planning.engine import Plan
@@ -185,6 +185,27 @@ def test_a_prompt_that_the_model_cannot_read_is_refused(case, text, reason):
         case.tokenizer.encode_prompt(text)
 
 
+@pytest.mark.parametrize(
+    ("kind", "processor", "image_processor"),
+    [
+        ("idefics3", {"image_seq_len": 10**5}, {}),
+        ("idefics3", {}, {"max_image_size": {"longest_edge": 5000}}),
+        ("idefics3", {}, {"max_image_size": {"longest_edge": 64}}),
+        ("gemma3", {}, {"size": {"shortest_edge": 5000}}),
+        ("gemma3", {}, {"size": [5000, 16]}),
+        ("qwen2_5_vl", {}, {"min_pixels": 2**23}),
+        ("qwen2_5_vl", {}, {"merge_size": 8}),
+        ("mistral3", {}, {"patch_size": {"height": 128, "width": 128}}),
+    ],
+)
+def test_a_recipe_cannot_enlarge_an_image_without_bounds(tmp_path, kind, processor, image_processor):
+    (tmp_path / "config.json").write_text(f'{{"model_type": "{kind}"}}')
+    settings = {"max_pixels": 64, "processor": processor, "image_processor": image_processor}
+    with pytest.raises(ConfigError, match="in model.images .*at most"):
+        ImageProcessor(tmp_path, settings, transformers.ByT5Tokenizer())
+    check_sizes(FAMILIES["qwen3_vl"], {"size": {"shortest_edge": 2**16, "longest_edge": 2**24}})  # Qwen3-VL's own
+
+
 @every_family
 def test_the_engine_matches_plain_transformers(case):
     assert_close(sampled_logprobs(case.step), plain_logprobs(case, case.step))
@@ -339,8 +360,10 @@ def test_a_step_reaches_the_engine_and_the_export(case, training, tmp_path, monk
     torch.testing.assert_close(vision.plain_inputs(processor, IMAGES[2]), case.inputs[2])
     monkeypatch.chdir(target)
     as_picture(IMAGES[0][0]).save("image.png")
+    card = (target / "README.md").read_text()
+    assert "pipeline_tag: image-text-to-text\n" in card and ("llama.cpp" in card) == (case.family is vision.SMOLVLM)
     names = {}
-    exec(re.search(r"```python\n(.*?)```", (target / "README.md").read_text(), re.DOTALL)[1], names)
+    exec(re.search(r"```python\n(.*?)```", card, re.DOTALL)[1], names)
     assert "pixel_values" in names["inputs"] and names["output"].shape[1] > names["inputs"]["input_ids"].shape[1]
 
 

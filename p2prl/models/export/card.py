@@ -82,6 +82,7 @@ class ExportInfo(msgspec.Struct, frozen=True):
     has_modelfile: bool = False
     prompt_code: str = ""
     has_images: bool = False
+    ollama_advice: tuple[str, ...] = ()
 
 
 def training_summary(

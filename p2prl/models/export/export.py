@@ -32,7 +32,7 @@ from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.export.card import ExportInfo, Training, card
 from p2prl.models.export.card_code import prompt_code
-from p2prl.models.export.export_ollama import Usage, write_modelfile, write_older_forms
+from p2prl.models.export.export_ollama import Usage, import_advice, write_modelfile, write_older_forms
 from p2prl.models.export.export_template import export_template
 from p2prl.models.export.served_calls import served_template, vllm_advice
 from p2prl.models.hub import CARD, PROCESSOR_FILES, Repository, parse_repository
@@ -359,6 +359,7 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str, co
     is_builtin = request.source == "builtin:addition"
     num_averaged = 1 + len(request.earlier)
     base = _adapter_base(request)
+    has_modelfile = (staged / "Modelfile").is_file()
     facts = ExportInfo(
         kind=kind,
         weights_hash=weights_hash,
@@ -368,9 +369,10 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str, co
         num_averaged=num_averaged,
         base=base.name,
         base_revision=base.revision,
-        has_modelfile=(staged / "Modelfile").is_file(),
+        has_modelfile=has_modelfile,
         prompt_code=code,
         has_images=IMAGES in request.tokenizer_options,
+        ollama_advice=tuple(import_advice(staged)) if has_modelfile else (),
     )
     (staged / "README.md").write_text(card(training, facts), "utf-8")
     record = {
