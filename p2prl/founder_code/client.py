@@ -13,10 +13,11 @@ from msgspec.structs import replace
 from p2prl.config import RewardSection
 from p2prl.environments.messages import RewardInput
 from p2prl.environments.scorer import CHARACTERS_A_TOKEN
-from p2prl.errors import ConfigError, HubUnreachable, P2prlError
+from p2prl.errors import HubUnreachable, P2prlError
 from p2prl.founder_code import consent, messages
 from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS, MAX_REWARD
 from p2prl.founder_code.child import RewardProcess, remove_abandoned
+from p2prl.founder_code.messages import RewardCodeRefused, ToolRefused
 from p2prl.founder_code.models import fetch_models
 from p2prl.founder_code.pool import Pool
 from p2prl.founder_code.totals import GroupScores, combine, unscored
@@ -32,10 +33,6 @@ HARMLESS = ("PATH", "LANG", "LC_ALL", "TZ", "PYTHONPATH", "LD_LIBRARY_PATH", "VI
 FOR_NETWORK = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE")
 _GPU_DEVICES = ("nvidia*", "dxg", "kfd", "dri")
 _THREADS = "/proc/self/task"  # CUDA names its threads there, and does not start if it can't
-
-
-class RewardCodeRefused(ConfigError):
-    """The reward file may not run here, or can't be imported."""
 
 
 class JudgeUnreachable(RewardCodeRefused):
@@ -116,6 +113,8 @@ class RewardClient:
         if not ready.error:
             return child
         await child.stop()
+        if ready.is_tool_refused:
+            raise ToolRefused(ready.error)
         if unset := [name for name in self._settings.secrets if name not in os.environ]:
             raise RewardCodeRefused(f"{ready.error}. Set the variables of reward.secrets: {', '.join(unset)}")
         if ready.is_transient:

@@ -5,8 +5,17 @@ import json
 import msgspec
 
 from p2prl.environments.messages import RewardInput
+from p2prl.errors import ConfigError
 
 MAX_CALLS = 32  # of one turn
+
+
+class RewardCodeRefused(ConfigError):
+    """The reward file may not run here, or can't be imported."""
+
+
+class ToolRefused(RewardCodeRefused):
+    """No machine can train with one of the file's tools."""
 
 
 class ToolRules(msgspec.Struct, frozen=True):
@@ -103,6 +112,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
 
     error: str = ""
     is_transient: bool = False
+    is_tool_refused: bool = False
 
 
 class Scored(msgspec.Struct, frozen=True, tag=True):

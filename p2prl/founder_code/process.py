@@ -22,7 +22,20 @@ from p2prl.errors import ConfigError
 from p2prl.founder_code.agents.box import AgentBox
 from p2prl.founder_code.calling import RewardFunctions, describe
 from p2prl.founder_code.loading import MissedFiles, confine_process, find_in_bundle, import_bundle
-from p2prl.founder_code.messages import Call, Called, Close, Deliver, Open, Opened, Ready, Request, Score, Scored, Setup
+from p2prl.founder_code.messages import (
+    Call,
+    Called,
+    Close,
+    Deliver,
+    Open,
+    Opened,
+    Ready,
+    Request,
+    Score,
+    Scored,
+    Setup,
+    ToolRefused,
+)
 from p2prl.founder_code.programs import watch_programs
 from p2prl.founder_code.source import words_of
 from p2prl.founder_code.toolbox import Toolbox, environment_reward
@@ -51,7 +64,7 @@ def main(descriptor: int) -> int:
             with killed_with_parent():
                 functions, toolbox = _load(setup)
         except ConfigError as error:
-            pipe.send(Ready(str(error)))
+            pipe.send(Ready(str(error), is_tool_refused=isinstance(error, ToolRefused)))
             return 1
         except BaseException as error:  # noqa: BLE001  # foreign code
             is_transient = setup.network and not isinstance(error, _MISTAKES)

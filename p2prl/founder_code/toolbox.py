@@ -20,7 +20,7 @@ from p2prl.errors import ConfigError
 from p2prl.founder_code.calling import RewardFunctions, accepted, attempt, describe
 from p2prl.founder_code.draws import own_draws, seed_generators
 from p2prl.founder_code.images import NO_IMAGE_RESULTS, holds_image, prompt_with_pictures
-from p2prl.founder_code.messages import Call, Called, CallResults, Open, Opened, Score, Scored, Setup
+from p2prl.founder_code.messages import Call, Called, CallResults, Open, Opened, Score, Scored, Setup, ToolRefused
 from p2prl.founder_code.openenv_session import OpenEnvSession
 from p2prl.founder_code.session_guard import SessionGuard
 from p2prl.founder_code.tool_calls import ToolCall, as_text, describe_failure, run_calls, tool_message
@@ -257,7 +257,7 @@ def _schema(tool: Tool) -> dict[str, Any]:
             "docstring with a section Args, or hide it by a name that begins with _"
         )
     if '"type": "image"' in json.dumps(schema["function"].get("return"), default=str):
-        raise ConfigError(
+        raise ToolRefused(
             f"the tool {schema['function']['name']} returns an image, but {NO_IMAGE_RESULTS}; let it return text"
         )
     return schema

@@ -26,7 +26,7 @@ from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
 from p2prl.founder_code.agents.habits import Habits
-from p2prl.founder_code.images import NO_IMAGE_RESULTS
+from p2prl.founder_code.messages import ToolRefused
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.load import ROUNDED, have_same_writer, is_pinned_folder, keep_path_here, model_folder
@@ -220,10 +220,10 @@ def _try_task(
     if shows_data or calls_reward:
         try:
             return first_look(home, recipe, reporter, calls_reward=calls_reward)
+        except (AgentRefused, ToolRefused):
+            request.path.unlink()
+            raise
         except P2prlError as error:
-            if isinstance(error, AgentRefused) or NO_IMAGE_RESULTS in str(error):
-                request.path.unlink()
-                raise
             reporter.warn(str(error))
     return None
 

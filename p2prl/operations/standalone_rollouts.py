@@ -25,9 +25,9 @@ from p2prl.errors import P2prlError
 from p2prl.evaluation import conditions, probes
 from p2prl.evaluation.summary import join_by_prompt, rewards_by_prompt
 from p2prl.founder_code import endings
-from p2prl.founder_code.client import RewardCodeRefused
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.episodes import Outcome
+from p2prl.founder_code.messages import RewardCodeRefused
 from p2prl.models.hub import is_adapter
 from p2prl.node.startup.base_model import prepare_base, prepare_model
 from p2prl.operations.exported_adapter import read_adapter
