@@ -17,6 +17,7 @@ from p2prl.data.canonical import WITHHELD
 from p2prl.environments.messages import RewardInput
 from p2prl.founder_code.images import columns_with_pictures, prompt_with_pictures
 from p2prl.founder_code.messages import Setup
+from p2prl.founder_code.reward_model import without_images
 from p2prl.founder_code.withheld import is_withheld, refusal, stand_in
 from p2prl.runtime.failure import FailureKind, kind_of_text
 
@@ -61,7 +62,7 @@ class RewardFunctions:
     """
 
     def __init__(self, functions: Mapping[str, Callable[..., Any]], setup: Setup, spellings: Collection[str]) -> None:
-        self._functions = functions
+        self._functions = {name: without_images(function) for name, function in functions.items()}
         self._setup = setup
         self._is_chat = setup.is_chat
         self._spellings = spellings

@@ -4,6 +4,8 @@ The function is written into the reward file as source. So owners can read it, a
 """
 
 import re
+from collections.abc import Callable
+from typing import Any
 
 SOURCE = '''class RewardModel:
     """Scores a prompt with its completion by the first logit of a sequence classifier."""
@@ -27,6 +29,26 @@ SOURCE = '''class RewardModel:
         text = whole if isinstance(whole, str) else self.tokenizer.apply_chat_template(whole, tokenize=False)
         tokens = self.tokenizer(text, add_special_tokens=False, return_tensors="pt").to(self.model.device)
         return self.model(**tokens).logits[0, 0].item()'''
+
+
+def without_images(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a function from `SOURCE` only the words of a chat, since it reads no images. Any other stays as it is.
+
+    `SOURCE` can't do this itself: with another hash, a founder's script would no longer resume its run.
+    """
+    if type(function).__name__ != "RewardModel" or f'"""{function.__doc__}"""' not in SOURCE:
+        return function
+
+    def words(message: Any) -> Any:
+        parts = message["content"]
+        return (
+            message | {"content": "".join(each.get("text", "") for each in parts)} if type(parts) is list else message
+        )
+
+    def score(prompts: list[Any], completions: list[Any]) -> Any:
+        return function([each if isinstance(each, str) else list(map(words, each)) for each in prompts], completions)
+
+    return score
 
 
 def function_name(model: str) -> str:

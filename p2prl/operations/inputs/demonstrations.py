@@ -10,7 +10,7 @@ from blake3 import blake3
 from tomlkit import TOMLDocument
 
 from p2prl.core.lineage import Lineage
-from p2prl.data import demonstrations
+from p2prl.data import demonstrations, image_file
 from p2prl.data.chats import THOUGHT, UNTRAINED, Turn
 from p2prl.data.demonstration_rows import CHATS, REPLIES, THOUGHTS, DemonstrationRow, TaskColumns, rows_within
 from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration, count_rows
@@ -32,7 +32,7 @@ from p2prl.operations.inputs.stored_rows import open_rows
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
 from p2prl.recipe.warm_start import template_of
-from p2prl.runtime.paths import Home, replace_file
+from p2prl.runtime.paths import Home, link, replace_file
 
 COLUMN_PREFIX = "column:"
 MAX_FROM_COLUMN = 2000
@@ -164,8 +164,13 @@ def keep_demonstrations(home: Home, origin: Recipe) -> None:
     if not origin.warm_start.hash:
         return
     swarms = (origin.swarm_id, origin.root_id, *Lineage(origin, home).links)
-    if path := demonstrations.find_file(origin.warm_start.hash, [home.of(swarm).data for swarm in swarms]):
+    folders = [home.of(swarm).data for swarm in swarms]
+    if path := demonstrations.find_file(origin.warm_start.hash, folders):
         _store(home, path.read_bytes())
+    name = image_file.file_name(origin.warm_start.image_file)
+    for path in (folder / name for folder in folders):
+        if path.is_file() and not (home.datasets / name).exists():
+            link(path, home.datasets / name)
 
 
 def has_warm_start(parent: Recipe, successor: Recipe, step: int) -> bool:

@@ -22,7 +22,7 @@ from p2prl.errors import ConfigError
 from p2prl.models import hub
 from p2prl.models.images.families import family_of, image_settings, processor_template
 from p2prl.models.images.marks import NAME_DIGITS, marks_in
-from p2prl.models.load import ROUNDED, model_folder, original_files, source_folder
+from p2prl.models.load import ROUNDED, model_folder, original_files, parse_source, source_folder
 from p2prl.operations.document import recipe_of, set_needs, set_values
 from p2prl.operations.inputs.data_source import DataSource, recall, remember
 from p2prl.operations.reporter import Reporter
@@ -46,8 +46,10 @@ def _limit(home: Home, source: str, max_pixels: int) -> int:
         folder = model_folder(source, home.models)
     if not (folder and folder.is_dir()):
         kind, _, target = source.removesuffix(ROUNDED).partition(":")
-        folder = hub.fetch_config(target).parent if kind == "hf" else None
-        folder = source_folder(source, home.models) if kind == "folder" else folder
+        if kind == "hf":
+            folder = hub.fetch_config(target).parent
+        else:
+            folder = source_folder(source, home.models) if parse_source(source)[0] == "folder" else None
     family = family_of(folder)
     return max_pixels or family.max_pixels
 

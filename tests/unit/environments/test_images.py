@@ -8,6 +8,7 @@ import zipfile
 import pyarrow
 import pyarrow.parquet
 import pytest
+from msgspec.structs import replace
 from PIL import Image, ImageCms
 
 from p2prl.data import image_file, pictures
@@ -17,10 +18,19 @@ from p2prl.data.files import DataFile
 from p2prl.data.gallery import Gallery, ImageRules
 from p2prl.data.image_file import ImageFiles
 from p2prl.environments.isolation.image_decoder import confined_decoder
+from p2prl.environments.messages import RewardInput
 from p2prl.environments.sources.canonical_rows import row_messages
 from p2prl.errors import ConfigError
+from p2prl.founder_code import reward_model
+from p2prl.founder_code.calling import RewardFunctions
 from p2prl.founder_code.images import holds_image
-from p2prl.models.images.marks import marks_in, replace_marks
+from p2prl.models.images.marks import ImageMark, marks_in, replace_marks
+from p2prl.operations.inputs.demonstrations import keep_demonstrations
+from p2prl.operations.inputs.images import rules_of_model
+from p2prl.recipe import Recipe
+from p2prl.records import Pixels
+from p2prl.runtime.paths import Home
+from tests.unit.environments.test_whole_groups import SETUP
 
 RED, BLUE, WHITE = (255, 0, 0), (0, 0, 255), (255, 255, 255)
 ASK = {"type": "text", "text": "Q"}
@@ -239,3 +249,36 @@ def test_a_member_takes_only_the_image_that_a_hash_names(tmp_path):
 def test_an_image_in_a_tools_result_is_noticed():
     image = Image.new("RGB", (8, 8))
     assert holds_image(image) and holds_image([ASK, PLACE | {"image": image}]) and not holds_image([ASK])
+
+
+def test_a_reward_model_gets_the_words_and_a_founders_own_class_the_image():
+    class RewardModel:
+        def __call__(self, prompts, **columns):
+            return [float(each[0]["content"][0]["image"].width) for each in prompts]
+
+    names = {}
+    exec(reward_model.SOURCE, names)
+    judge = object.__new__(names["RewardModel"])
+    judge.score = lambda whole: float([each["content"] for each in whole] == ["Q", "A"])
+    functions = RewardFunctions({"judge": judge, "own": RewardModel()}, replace(SETUP, is_chat=True), ())
+    prompt = {"role": "user", "content": f"{ImageMark(bytes(32), 2, 1)}Q"}
+    group = RewardInput((prompt,), "{}", ("A",), ((0,),), images=(Pixels(bytes(32), 2, 1, bytes(6)),))
+    assert functions.score(group) == (((1.0, 2.0),), ("",))
+
+
+@pytest.mark.parametrize(("source", "cause"), [("SmolVLM", "no model source"), ("builtin:addition", "only text")])
+def test_a_mistyped_model_is_not_taken_for_one_that_reads_only_text(tmp_path, source, cause):
+    with pytest.raises(ConfigError, match=cause):
+        rules_of_model(Home.locate(tmp_path), source).max_pixels()
+
+
+def test_a_members_copy_of_a_recipe_keeps_the_images_of_its_demonstrations(tmp_path):
+    model = {"source": "builtin:addition", "hash": "0" * 64}
+    start = {"hash": "1" * 64, "image_file": "2" * 64, "image_bytes": 3}
+    task = {"name": "addition"}
+    recipe = Recipe.model_validate({"schema": 5, "name": "a", "model": model, "environment": task, "warm_start": start})
+    home, name = Home.locate(tmp_path), image_file.file_name("2" * 64)
+    (downloads := home.of(recipe.swarm_id).data).mkdir(parents=True)
+    (downloads / name).write_bytes(b"zip")
+    keep_demonstrations(home, recipe)
+    assert (home.datasets / name).read_bytes() == b"zip"
