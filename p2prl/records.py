@@ -16,7 +16,7 @@ from msgspec import Meta
 WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that the last release can't skip
 PIECE_BYTES = 4 * 2**20
 MAX_UNIT_GROUPS = 256  # in one learner's part of a step
-MAX_DIFFICULTY_BYTES = 4096
+MAX_ROW_TABLE_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
 MAX_RECEIPT_BYTES = 2**18
 MAX_DETAILS_BYTES = 24 * 2**10
@@ -136,7 +136,7 @@ class Manifest(Wire, frozen=True):
     workers: Annotated[tuple[Tag, ...], Meta(max_length=1024)] = ()  # the worker of each group
     parts: Annotated[tuple[PartReceipt, ...], Meta(max_length=1024)] = ()  # partial gradients
     fresh_ess: Annotated[dict[Name, FreshEss], Meta(max_length=8)] = {}
-    difficulty: Annotated[bytes, Meta(max_length=MAX_DIFFICULTY_BYTES)] = b""  # see `groups.difficulty`
+    difficulty: Annotated[bytes, Meta(max_length=MAX_ROW_TABLE_BYTES)] = b""  # the table of `groups.row_order`
     # A committee member's id for each of its partial gradients that failed a check.
     strikes: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)] = ()
     screened_out: Annotated[tuple[Tag, ...], Meta(max_length=MAX_SCREENED_OUT)] = ()  # prefixes of group ids
@@ -495,7 +495,6 @@ class StepInput(msgspec.Struct, frozen=True):
     fresh: tuple[Group, ...] = ()  # more on-policy groups, only to measure `on_policy_ess`
     parts: tuple[PartFile, ...] = ()  # partial gradients
     fresh_ess: dict[str, FreshEss] = {}  # the parent's statistics for that, by engine precision
-    chances: dict[Hash, float] = {}  # sampling probability of each group's prompt, relative to uniform
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
     automatic_rate: float = 0.0  # the parent's; 0.0: it has none
     rate_share: float = 1.0  # Recoveries from collapses have left this share of the learning rate.

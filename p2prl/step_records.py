@@ -34,6 +34,8 @@ REWARD_REACH = 2.0
 RESTORED_STEP = "restored_step"
 # This counts the recipe's groups so far that did not fit into a leader's memory. Versions before the first one lack it.
 OVERSIZED_GROUPS = "oversized_groups"
+PASSED_TOKENS = "passed_tokens"  # Only a step in which some groups got no pass has this count of the others' tokens.
+TIMED_SHARE = 0.25  # Fixed costs dominate a step in which a smaller share of the tokens got a pass.
 DEMONSTRATIONS = "demonstrations"  # Only a warm start has this metric, which counts the rows that it was trained on.
 MAX_FUTILE_RECOVERIES = 3
 MAX_HALVINGS = 10
@@ -46,6 +48,12 @@ class Episode(msgspec.Struct, frozen=True, array_like=True):
     prompt_ids: tuple[int, ...]
     parts: tuple[tuple[int, ...], ...]
     images: tuple[bytes, ...] = ()  # the hashes of the prompt's images
+
+
+def timed_tokens(metrics: Mapping[str, float], num_tokens: float) -> float:
+    """Return how many of a step's tokens its time was spent on, or 0.0 if that time says little about a speed."""
+    passed = metrics.get(PASSED_TOKENS, num_tokens)
+    return passed if passed >= TIMED_SHARE * num_tokens else 0.0
 
 
 def functions_in(bits: float, functions: Sequence[str]) -> frozenset[str]:
@@ -114,7 +122,17 @@ RECOVERY_METRICS = ("recoveries", "recovery_step", "recovery_score", "futile_rec
 # Nodes act on the metrics with these names or prefixes, so a manifest that has too many drops others.
 _CONTROL_METRICS = frozenset(
     {
-        *("wall_s", "wait_s", "queue_s", "tokens", "skipped", "bottleneck", "allowance", "new_allowance"),
+        *(
+            "wall_s",
+            "wait_s",
+            "queue_s",
+            "tokens",
+            PASSED_TOKENS,
+            "skipped",
+            "bottleneck",
+            "allowance",
+            "new_allowance",
+        ),
         *(REWARD_LOW, REWARD_HIGH, "reward_range_provisional", "reward_min_width"),
         *(AUTOMATIC_RATE, RESTORED_STEP, *RECOVERY_METRICS, ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS, OVERSIZED_GROUPS),
     }

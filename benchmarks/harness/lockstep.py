@@ -244,7 +244,7 @@ class Lockstep:
         self._free(DeltaBase(self.head.version, str(path)))
 
     def planned_step(self, groups):
-        """Return a step on these groups as a leader sees it before the training, for `gives_gradient` and `work_of`."""
+        """Return a step on these groups as a leader sees it before the training, for `gives_gradient` and `gradient_work`."""
         reward_range = rewards.nonzero_range(rewards.range_in(self._scale))
         mean_reward = _mean_reward(groups, reward_range)
         return StepInput(

@@ -28,7 +28,7 @@ from p2prl.operations.consent import require_consent
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.runs.other_test_set import with_test_set
 
-OWN_KEYS = {"latency_s": float, "up_mbit": float, "staleness": int}
+OWN_KEYS = {"latency_s": float, "up_mbit": float, "staleness": int, "speed": float, "helpers": int}
 PLAIN_WORDS = {  # for the labels of a plot
     r"^alone": "1 machine",
     r"committee=1\b": "no shared training",
@@ -43,6 +43,8 @@ class Arm(NamedTuple):
     latency_s: float = 0.0
     up_mbit: float = 0.0
     staleness: int = 0
+    speed: float = 1.0
+    helpers: int = -1
 
     @classmethod
     def parse(cls, text: str) -> "Arm":
@@ -53,13 +55,15 @@ class Arm(NamedTuple):
         values = dict(change.partition("=")[::2] for change in changes)
         of_recipe = tuple(sorted(change for change in changes if change.partition("=")[0] not in OWN_KEYS))
         try:
-            return cls(machines, of_recipe, *(kind(values.get(key, 0)) for key, kind in OWN_KEYS.items()))
+            return cls(
+                machines, of_recipe, **{key: kind(values[key]) for key, kind in OWN_KEYS.items() if key in values}
+            )
         except ValueError:
             raise ConfigError(f"in {text!r}, {', '.join(OWN_KEYS)} must be numbers") from None
 
     @classmethod
     def of(cls, run: Run) -> "Arm":
-        return cls(run.machines, tuple(sorted(run.changes)), run.latency_s, run.up_mbit, run.staleness)
+        return cls(run.machines, tuple(sorted(run.changes)), *(getattr(run, key) for key in OWN_KEYS))
 
     @property
     def label(self) -> str:
@@ -77,8 +81,11 @@ class Arm(NamedTuple):
         latency = [f"latency {self.latency_s:g} s"] if self.latency_s else []
         uplink = [f"{self.up_mbit:g} Mbit/s"] if self.up_mbit else []
         stale = [f"staleness {self.staleness}"] if self.staleness else []
+        speed = [f"speed {self.speed:g}"] * (self.speed != 1) + [f"{self.helpers} helpers"] * (self.helpers >= 0)
         changes = (change.partition(".")[2] for change in self.changes)
-        return ", ".join([names.get(self.machines, f"{self.machines} workers"), *changes, *latency, *uplink, *stale])
+        return ", ".join(
+            [names.get(self.machines, f"{self.machines} workers"), *changes, *latency, *uplink, *stale, *speed]
+        )
 
 
 @benchmark
@@ -87,8 +94,8 @@ class Arm(NamedTuple):
     "--arms",
     default="alone,trl,1,4,8,32",
     show_default=True,
-    help="Each is alone, trl or a number of workers, followed by any :KEY=VALUE of the recipe, :latency_s=SECONDS "
-    "or :up_mbit=UPLINK, or for a lone machine :staleness=STEPS. The first is the reference.",
+    help="Each is alone, trl or a number of workers, followed by any :KEY=VALUE of the recipe, :latency_s=SECONDS, "
+    ":up_mbit=UPLINK, :speed=FACTOR or :helpers=NUMBER, or for a lone machine :staleness=STEPS. The first is the reference.",
 )
 @click.option("--seed", "seeds", default=[0], multiple=True, show_default=True, help="May be given several times.")
 @click.option("--steps", default=48, show_default=True, type=click.IntRange(0), help="Of each new run.")
@@ -127,7 +134,7 @@ def speed_up(
     plot: Path | None,
     trust_code: Any,
 ) -> None:
-    """Train RECIPE on one machine, with TRL, and with equal machines as workers, and compare the times to one reward.
+    """Train RECIPE on one machine, with TRL, and with workers, and compare the times to one reward.
 
     All work is real, and time is virtual: each machine has one core, and work takes its measured CPU time. Saved runs are
     recognised by the recipe's name, the arm and the seed; the newest counts. A machine alone has no surplus.

@@ -13,7 +13,7 @@ import numpy
 
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
-from benchmarks.learning.virtual_swarm import VirtualSwarm
+from benchmarks.learning.virtual_swarm import VirtualSwarm, Workers
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 
@@ -27,6 +27,7 @@ METRICS = (
     "groups",
     "supply",
     "batch",
+    "teaching",
     "learners",
 )
 SMOOTHED_GROUPS = 96  # The mean reward of so many groups has a standard error of about 0.025.
@@ -57,6 +58,8 @@ class Run(msgspec.Struct):
     base_reward: float | None = None  # before the warm start, from which such a run's steps and seconds count
     warm_start_s: float = 0.0
     other_rewards: dict[str, float] = {}  # of the last version, by further test set
+    speed: float = 1.0  # of each worker, relative to the leader
+    helpers: int = -1  # the workers that may compute gradients; -1: all
 
     @property
     def curve(self) -> list[Point]:
@@ -125,9 +128,10 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
         run.base_reward = run.held_out.pop().reward
         await evaluate(node, run, schedule, 0, 0.0, say)
     node.cpu_s.clear()
-    swarm = (
-        None if run.machines == ALONE else VirtualSwarm(node, int(run.machines), run.seed, run.latency_s, run.up_mbit)
-    )
+    swarm = None
+    if run.machines != ALONE:
+        workers = Workers(int(run.machines), run.latency_s, run.up_mbit, run.speed, run.helpers)
+        swarm = VirtualSwarm(node, workers, run.seed)
     size = recipe.learner.groups_per_step
     batches = deque[list[Group]]()
     for step in range(1, schedule.num_steps + 1):

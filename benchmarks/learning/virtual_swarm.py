@@ -1,8 +1,8 @@
-"""A swarm of equal machines with one core each: real work, timed by a virtual clock.
+"""A swarm of machines with one core each: real work, timed by a virtual clock.
 
-One engine and one trainer stand in for all machines, and each piece of work takes its measured CPU time. The leader's own
-controller decides. Members' gradients are really quantised, and transfers take the time that `plan --workers` assumes for
-their true sizes.
+One engine and one trainer stand in for all machines, and each piece of work takes its measured CPU time, divided by a
+worker's speed. The leader's own controller decides. Members' gradients are really quantised, and transfers take the time
+that `plan --workers` assumes for their true sizes.
 
 A gradient interrupts its machine's generation. A member's trainer is taken to load a version as fast as its engine.
 Workers are past their probation, and finish a batch under the version that it began with. No group expires. The
@@ -15,7 +15,7 @@ import heapq
 from collections import ChainMap, Counter, deque
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,17 +23,17 @@ from benchmarks.harness.lockstep import Lockstep
 from p2prl.allocation import gradients, quota
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.delays import Delays
-from p2prl.allocation.screening import Candidate
+from p2prl.allocation.screening import Candidate, Selection
 from p2prl.allocation.supply import Queue
 from p2prl.allocation.timings import Claim
 from p2prl.allocation.window import SamplingWindow
 from p2prl.errors import P2prlError
 from p2prl.groups import batch_selection
 from p2prl.groups.rewards import gives_gradient
-from p2prl.learner.committee.shared_step import work_of
+from p2prl.learner.committee.shared_step import gradient_work
 from p2prl.operations.speed_up import broadcast_s, upload_s
 from p2prl.records import Group
-from p2prl.step_records import DeltaBase
+from p2prl.step_records import DeltaBase, timed_tokens
 from p2prl.trust.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT
 
 NUM_OLD = 12  # versions that audits and late workers can use
@@ -41,6 +41,14 @@ WORKER_ROWS = 64  # completions that a worker samples at once; one core gets no 
 APPLY_EVERY = 16  # versions between two measurements of a worker's time for a delta
 POLL_S = 0.05
 LEADER = "0"
+
+
+class Workers(NamedTuple):
+    count: int
+    latency_s: float = 0.0  # Rollouts take this long to reach the leader.
+    up_mbit: float = 0.0  # With 0, other transfers take no time.
+    speed: float = 1.0  # This is relative to the leader.
+    helpers: int = -1  # This many of them may compute gradients; -1 means all.
 
 
 @dataclass
@@ -62,14 +70,15 @@ class _Sent:
 
 
 class VirtualSwarm:
-    def __init__(self, node: Lockstep, num_workers: int, seed: int, latency_s: float, up_mbit: float) -> None:
-        """Rollouts take `latency_s` to reach the leader. With an `up_mbit` of 0, other transfers take no time."""
+    def __init__(self, node: Lockstep, workers: Workers, seed: int) -> None:
+        num_workers = workers.count
         recipe = node.recipe
         self.now = 0.0  # when the learner is free
         self._node = node
         self._seed = seed
-        self._latency_s = latency_s
-        self._up_mbit = up_mbit
+        self._latency_s = workers.latency_s
+        self._up_mbit = workers.up_mbit
+        self._slowness = 1 / workers.speed
         self._controller = Controller(recipe, LEADER, Delays())
         self._quota = quota.initial_quota(recipe.learner, num_workers + 1)
         self._size = recipe.sampling.group_size
@@ -77,7 +86,9 @@ class VirtualSwarm:
             str(number): _Machine(quota.InFlightSlots(number / (num_workers + 1)), SamplingWindow(recipe))
             for number in range(num_workers + 1)
         }
-        self._members = [*self._machines][1 : recipe.learner.committee] if recipe.plans_sharing else []
+        helpers = [*self._machines][1:][: num_workers if workers.helpers < 0 else workers.helpers]
+        self._members = helpers[: recipe.learner.committee - 1] if recipe.plans_sharing else []
+        self._group_s = deque[float](maxlen=16)  # The leader would generate a group in this time.
         self._versions = deque[tuple[float, DeltaBase]]([(0.0, node.head)], NUM_OLD)  # and when workers have each
         self._in_flight: dict[bytes, _Sent] = {}
         self._uplink_free_at = 0.0  # of the leader
@@ -94,11 +105,7 @@ class VirtualSwarm:
         node = self._node
         controller = self._controller
         free_at = self.now
-        entries, drawn = await self._wait_for_batch()
-        eligible = [
-            self._candidate(each, drawn) for each in batch_selection.in_order(entries, b"") if each.worker != LEADER
-        ]
-        selection = controller.screen(drawn, eligible, len(entries))
+        selection = await self._wait_for_batch()
         groups = {group_id: self._in_flight[group_id].group for group_id in selection.batch}
         ages = [*map(self._age, groups.values())]
         audit_s = await self._audit([*selection.batch, *selection.displaced.values()])
@@ -108,10 +115,12 @@ class VirtualSwarm:
         await self._generate_until(self.now)
         sample = [self._in_flight[selection.displaced.get(each, each)].group for each in selection.batch]
         metrics["reward_mean"] = fmean(each.reward for group in sample for each in group.trajectories)
+        metrics["teaching"] = len(groups) - metrics["equal_reward_groups"]
         metrics |= {"batch": len(groups), "groups": len(groups) + len(selection.screened_out)}
         self._num_used_up = metrics["groups"]
         for group_id in (*selection.batch, *selection.screened_out):
             del self._in_flight[group_id]
+        controller.record_generation_time(node.recipe.learner.groups_per_step * min(self._group_s))
         controller.supply.end_cycle(self._scoring_s, self.now)
         self._scoring_s = 0.0
         allowed = controller.after_step(self._quota, selection, ages, len(self._machines), self.now)
@@ -124,20 +133,26 @@ class VirtualSwarm:
         node = self._node
         timings = self._controller.timings
         began_at = self.now
-        loaded_at = self._versions[-1][0] + self._load_s
+        loaded_at = self._versions[-1][0] + self._load_s * self._slowness
         members_at = max(began_at, loaded_at)
-        step = node.planned_step(groups.values())
-        sizes = {group_id: work_of(group, step, node.equal_rewards) for group_id, group in groups.items()}
-        claim = Claim(1.0, loaded_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1))
-        plan = self._controller.plan_step(sizes, dict.fromkeys(self._members, claim), waited_s)
+        sizes = gradient_work(replace(node.planned_step(groups.values()), group_ids=tuple(groups)), node.equal_rewards)
+        claim = Claim(
+            self._slowness, loaded_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1)
+        )
+        plan = self._controller.plan_step(sizes, dict.fromkeys(self._members, claim), waited_s) if sizes else None
         if plan and (unchecked := plan.learners.keys() - self._checked):
             plan = gradients.with_samples(plan, sizes, LEADER, unchecked)
         units = gradients.assign_groups(sizes, plan.learners).units if plan else {}
         places = {peer: [*map([*groups].index, unit)] for peer, unit in units.items()}
+        if plan and (idle := [place for place, group_id in enumerate(groups) if group_id not in sizes]):
+            places[LEADER] = places.get(LEADER, []) + idle
         before_s = node.cpu_s["train and publish"]
         metrics = await node.train([*groups.values()], units=places, leader=LEADER)
         finish_s = node.cpu_s["train and publish"] - before_s
-        costs = node.unit_costs
+        costs = {
+            peer: cost._replace(compute_s=cost.compute_s * self._slowness_of(peer))
+            for peer, cost in node.unit_costs.items()
+        }
         self.now += costs[LEADER].compute_s if LEADER in costs else 0.0
         self.now += plan.learners[LEADER].send_s if plan else 0.0  # the checks, in their planned time
         members = sorted(costs.keys() - {LEADER}, key=costs.__getitem__)
@@ -152,21 +167,25 @@ class VirtualSwarm:
         self._occupy(LEADER, began_at, self.now - began_at)
         if members:
             await self._generate_until(members_at)
-        for peer, cost in costs.items():
-            timings.record_compute_time(peer, sum(map(sizes.__getitem__, units[peer])), cost.compute_s)
+        for peer, unit in units.items():
+            cost = costs[peer]
+            timings.record_compute_time(peer, sum(map(sizes.__getitem__, unit)), cost.compute_s)
             if peer != LEADER:
                 self._occupy(peer, members_at, cost.compute_s)
         if plan:
             timings.record_optimiser_time(sum(sizes.values()), finish_s)
             if not plan.sampled:
                 timings.record_overrun(self.now - began_at - plan.summed_s)
-        else:
+        elif sizes and timed_tokens(metrics, metrics["tokens"]):
             timings.record_lone_step(sum(sizes.values()), self.now - began_at)
         self._speeds.appendleft({peer: 1 / timings.token_s(peer) for peer in members})
         timings.after_step(units)
         workers = [self._in_flight[group_id].worker for group_id in groups]
         self._controller.resize_batch([*sizes.values()], workers, dict.fromkeys(self._members, claim))
         return metrics | {"learners": 1 + len(members)}
+
+    def _slowness_of(self, peer: str) -> float:
+        return 1.0 if peer == LEADER else self._slowness
 
     def _upload_s(self, num_bytes: float, num_members: int) -> float:
         return upload_s(num_bytes, num_members, self._up_mbit) if self._up_mbit else 0.0
@@ -192,12 +211,11 @@ class VirtualSwarm:
         )
         sent_at = max(self.now, self._uplink_free_at)
         self._uplink_free_at = sent_at + self._upload_s(node.published_bytes, 1)
-        self._versions.append((sent_at + transfer_s + self._apply_s, node.head))
+        self._versions.append((sent_at + transfer_s + self._apply_s * self._slowness, node.head))
         for peer in workers:
-            self._occupy(peer, self.now, self._apply_s + self._load_s * (peer in self._members))
+            self._occupy(peer, self.now, (self._apply_s + self._load_s * (peer in self._members)) * self._slowness)
 
-    async def _wait_for_batch(self) -> tuple[list[batch_selection.Entry], tuple[bytes, ...]]:
-        """Return the waiting groups, and the batch that is drawn from them."""
+    async def _wait_for_batch(self) -> Selection:
         since = self.now
         step = self._node.head.version.step
         while True:
@@ -215,9 +233,10 @@ class VirtualSwarm:
             supplied = {name: len(sent.group.trajectories) for name, sent in arrived.items() if sent.worker != LEADER}
             rules = replace(batch_selection.rules_of(self._node.recipe), groups_per_step=self._controller.batch_size)
             drawn = batch_selection.choose(entries, self.now, rules, since=since).batch
-            self._controller.supply.observe(Queue(supplied, len(arrived), bool(drawn)), self.now)
-            if drawn:
-                return entries, drawn
+            candidates = self._candidates(batch_selection.in_order(entries, b""), drawn) if supplied else []
+            selection = self._controller.screen(drawn, candidates, Queue(supplied, len(arrived), bool(drawn)), self.now)
+            if selection.batch:
+                return selection
             self._quota = self._controller.after_wait(self._quota, 0.0, self.now)
             self.now += POLL_S
             await self._generate_until(self.now)
@@ -251,7 +270,8 @@ class VirtualSwarm:
     def _num_to_begin(self, peer: str, machine: _Machine, num_in_flight: int) -> int:
         if peer == LEADER:  # it only fills in
             num_supplied = sum(sent.worker != LEADER for sent in self._arrived(machine.free_at).values())
-            allowed = 0 if self._quota.leader_rests else self._controller.batch_size - num_supplied
+            num_missing = self._controller.batch_size - num_supplied
+            allowed = int(quota.leaders_quota(self._quota, self._node.recipe.learner, num_missing))
         else:
             cap = quota.member_cap(peer, ChainMap(*self._speeds), self._num_used_up)
             allowed = machine.slots.now(min(self._quota.proven, cap), num_in_flight, machine.free_at)
@@ -271,18 +291,21 @@ class VirtualSwarm:
         scoring_before_s = node.scoring_s
         groups = await node.generate(counters, self._seed, self._size, is_auditable=True)
         scoring_s = node.scoring_s - scoring_before_s
-        machine.free_at += (
-            node.cpu_s.total() - before_s - scoring_s + self._load_s * (machine.loaded != state.version.step)
-        )
+        took_s = node.cpu_s.total() - before_s - scoring_s
+        self._group_s.append(took_s / num_groups)
+        machine.free_at += (took_s + self._load_s * (machine.loaded != state.version.step)) * self._slowness_of(peer)
         machine.loaded = state.version.step
         for group in groups:
             self._in_flight[group.counter.to_bytes(32)] = _Sent(peer, group, machine.free_at, scoring_s / len(groups))
         return len(groups)
 
-    def _candidate(self, entry: batch_selection.Entry, drawn: tuple[bytes, ...]) -> Candidate:
-        step = self._node.planned_step([self._in_flight[each].group for each in drawn])
-        has_gradient = gives_gradient(self._in_flight[entry.id].group, step, self._node.equal_rewards)
-        return Candidate(entry.id, entry.worker, float(has_gradient))
+    def _candidates(self, entries: list[batch_selection.Entry], drawn: tuple[bytes, ...]) -> list[Candidate]:
+        groups = {entry.id: self._in_flight[entry.id].group for entry in entries}
+        step = self._node.planned_step([groups[each] for each in drawn or groups])
+        equal_rewards = self._node.equal_rewards
+        return [
+            Candidate(each.id, each.worker, gives_gradient(groups[each.id], step, equal_rewards)) for each in entries
+        ]
 
     async def _audit(self, group_ids: list[bytes]) -> float:
         """Audit the usual sample, and return the time that it took."""

@@ -32,9 +32,6 @@ FRESH = "0"
 )
 @click.option("--seed", "seeds", default=[0], multiple=True, show_default=True, help="May be given several times.")
 @click.option("--steps", default=48, show_default=True, type=click.IntRange(1))
-@click.option(
-    "--screening", default=1, type=click.IntRange(1, 16), help="Screen the stale runs' groups by this factor."
-)
 @click.option("--every", default=24, show_default=True, type=click.IntRange(1), help="Steps between evaluations.")
 @click.option("--prompts", default=96, show_default=True, type=click.IntRange(1), help="Held-out prompts to evaluate.")
 @click.option("--samples", default=0, type=click.IntRange(0), help="Samples for each of them. Without it: greedy.")
@@ -50,7 +47,6 @@ def off_policy(
     staleness: str,
     seeds: Sequence[int],
     steps: int,
-    screening: int,
     every: int,
     prompts: int,
     samples: int,
@@ -67,10 +63,10 @@ def off_policy(
     """
     chosen = recipes.find(recipe, (report.home.recipes,))[0]
     evaluation = Evaluation(prompts, samples)
-    delays = dict.fromkeys([*((delay, screening) for delay in staleness.split(",")), (FRESH, 1)])
-    for delay, _ in delays:
+    delays = dict.fromkeys([*staleness.split(","), FRESH])
+    for delay in delays:
         schedule(delay, seed=0, num_steps=1, num_groups=1)  # finds a typing error before hours of training
-    arms = [Arm(objective, *delay) for objective in split_objectives(objectives) for delay in delays]
+    arms = [Arm(objective, delay) for objective in split_objectives(objectives) for delay in delays]
     saved = SavedRuns(raw, chosen, evaluation, steps)
     missing = saved.missing((arm, seed) for seed in seeds for arm in arms)
     if missing and not finished:
@@ -103,7 +99,7 @@ def summary(runs: Sequence[Run], fresh: Sequence[Run], num_steps: int, reward: f
         return sum(run.held_out[num_steps] - run.held_out[0] for run in of if run.seed in seeds)
 
     return {
-        "name": f"{arm.objective}, staleness {arm.staleness}" + (f", screening {arm.screening}" * (arm.screening > 1)),
+        "name": f"{arm.objective}, staleness {arm.staleness}",
         "seeds": [run.seed for run in runs],
         "held_out": {step: {"reward": fmean(rewards), "by_seed": rewards} for step, rewards in by_step.items()},
         "mean_gain": fmean(fmean(by_step[step]) - fmean(by_step[0]) for step in common if 0 < step <= num_steps),

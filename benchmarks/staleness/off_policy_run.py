@@ -14,7 +14,6 @@ from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
 from benchmarks.staleness import delay_distributions
 from benchmarks.staleness.staleness import with_objective
-from p2prl.allocation.screening import Candidate, reward_variance, screen
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe, presets
 from p2prl.records import Group
@@ -36,7 +35,6 @@ class Evaluation(msgspec.Struct, frozen=True):
 class Arm(msgspec.Struct, frozen=True):
     objective: str  # see `recipe_for`
     staleness: str  # see `schedule`
-    screening: int = 1
 
 
 class Run(msgspec.Struct):
@@ -109,30 +107,22 @@ async def train(node: Lockstep, run: Run, num_steps: int, every: int, say: Say) 
     if 0 not in run.held_out:
         await _evaluate(node, run, 0, say)
     size = recipe.learner.groups_per_step
-    num_drawn = size * run.arm.screening
     waiting: dict[int, Group] = {}  # by counter
-    stride = max(1000, num_drawn)
-    plan = schedule(run.arm.staleness, run.seed, num_steps, num_drawn)
+    stride = max(1000, size)
+    plan = schedule(run.arm.staleness, run.seed, num_steps, size)
     for step, due in enumerate(delay_distributions.drawn_at(plan)):
         if due and node.rollouts.engine.version != node.head.version:
             await node.load()
         groups = await node.generate([stride * later + slot for later, slot in due], run.seed)
         waiting |= {group.counter: group for group in groups}
         batch = [waiting.pop(counter) for counter in sorted(waiting) if counter // stride == step]
-        metrics = await node.train(_screened(batch, size), publishes=False)
+        metrics = await node.train(batch, publishes=False)
         for name in METRICS:
             run.metrics.setdefault(name, []).append(float(f"{metrics.get(name, 0.0):.3g}"))
         if (step + 1) % every == 0 or step + 1 == num_steps:
             await _evaluate(node, run, step + 1, say)
         run.cpu_s = round(node.cpu_s.total() - began_s)
         say(f"step {step + 1} of {num_steps}: training reward {metrics['reward_mean']:.3f}, {run.cpu_s} CPU s")
-
-
-def _screened(groups: list[Group], size: int) -> list[Group]:
-    """Return the groups that a learner would keep, if each came from another worker."""
-    variances = (reward_variance([each.reward for each in group.trajectories]) for group in groups)
-    candidates = [Candidate(place.to_bytes(4), str(place), variance) for place, variance in enumerate(variances)]
-    return [groups[int.from_bytes(name)] for name in screen(candidates[:size], candidates[size:], {}).kept]
 
 
 async def _evaluate(node: Lockstep, run: Run, step: int, say: Say) -> None:

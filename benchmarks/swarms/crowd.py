@@ -2,7 +2,8 @@
 
 Whole nodes run in virtual time, with the cards, the recipe and the lines of `sharing.py`. The founder has an RTX 4090, and
 the volunteers have RTX 3060s. They join at once, and a third of them is replaced every hour. The founder accepts
-some as helpers, and every few minutes new ones for those who have left. No GPU was measured.
+some as helpers, and every few minutes new ones for those who have left. Nothing learns here, so the measure is the
+trained groups that have a gradient, against the same founder alone. No GPU was measured.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ import gc
 import importlib
 import random
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from statistics import fmean
 from unittest import mock
 
@@ -20,6 +22,7 @@ from msgspec.structs import replace
 
 from benchmarks.harness.report import Report, benchmark
 from benchmarks.swarms import sharing
+from p2prl.allocation import bottleneck
 from p2prl.core.supervisor import end_tasks
 from p2prl.records import Group
 from p2prl.trainer import protocol
@@ -39,6 +42,8 @@ JOINING_MINUTES = 2
 REPLACED_PER_HOUR = 1 / 3
 SPAN_MINUTES = 10
 ACCEPT_MINUTES = 5
+ENGINE_START_MINUTES = 2
+LONE_MINUTES = 360  # At 95 % of equal groups, this gives the lone machine's count a standard error of 4 %.
 # These loops do nothing here.
 RARE_S = {
     "p2prl.node.succession.POLL_S": 1000.0,
@@ -52,9 +57,12 @@ RARE_S = {
 SCALED = {
     "p2prl.allocation.seats.REST_S": 1 / FASTER,
     "p2prl.allocation.seats.TRIAL_S": 1 / FASTER,
+    "p2prl.allocation.shifts.PROBATION_S": 1 / FASTER,
+    "p2prl.allocation.shifts.START_S": 1 / FASTER,
     "p2prl.leadership.duty.ASK_S": 1 / FASTER,
     "p2prl.leadership.duty.RESTING_CALLS_PER_S": FASTER,
     "p2prl.learner.committee.shared_step.TICK_S": 1 / FASTER,
+    "p2prl.learner.loop.MAX_SEARCH_POLL_S": 1 / FASTER,
     "p2prl.node.notices.contribution.PATIENCE_S": 1 / FASTER,
     "p2prl.node.resting.FINISH_S": 1 / FASTER,
     "p2prl.versions.chain.pieces.PIECE_BYTES": 1 / SMALLER,
@@ -72,7 +80,8 @@ class Span(msgspec.Struct, frozen=True):
     """The ten minutes up to `minute`, which counts from the volunteers' arrival."""
 
     minute: int
-    speed_up: float  # These are trained groups, over those that the planner expects of the 4090 alone.
+    teaching: int  # This many trained groups had a gradient.
+    trained: int
     steps: int
     generated: int
     discarded: int
@@ -81,6 +90,7 @@ class Span(msgspec.Struct, frozen=True):
     resting: int
     learners: float  # This many machines computed a step's gradient.
     checking: float  # The leader spent this share of its time on audits and on checks of gradients.
+    needs_workers: float  # This share of the versions said that more computers would help.
     founder_warnings: tuple[str, ...]
 
 
@@ -92,6 +102,7 @@ def pace_of(gpu: str) -> Pace:
         pace,
         card=replace(card, **times),
         encode_s=pace.encode_s / FASTER,
+        engine_start_s=ENGINE_START_MINUTES * MINUTE_S,
         delta_bytes=pace.delta_bytes * sharing.SMALLER // SMALLER,
         part_bytes=pace.part_bytes * sharing.SMALLER // SMALLER,
     )
@@ -114,7 +125,7 @@ def scenario_of(num_volunteers: int, minutes: int, seed: int) -> Scenario:
     learner = sharing.recipe_of(CASE).learner
     learning = {key: getattr(learner, key) for key in (*sharing.SIMULATED_KEYS, "committee")}
     learning["longest_wait_s"] /= FASTER
-    events = tuple(comings_and_goings(num_volunteers, minutes, random.Random(seed)))
+    events = tuple(comings_and_goings(num_volunteers, minutes, random.Random(seed))) if num_volunteers else ()
     num_nodes = 1 + sum(isinstance(event, Join) for event in events)
     bytes_per_mbit = FASTER * 1e6 / 8 / SMALLER
     return Scenario(
@@ -135,9 +146,9 @@ def scenario_of(num_volunteers: int, minutes: int, seed: int) -> Scenario:
     )
 
 
-def chance_of_reward(step: int) -> float:
-    """The simulated cards, and the 4090 alone, take a gradient's time for every group. So nearly all must have one."""
-    return 0.5
+def chance_of_reward(equal_share: float, step: int) -> float:
+    """Return the chance of a right answer at which about this share of the groups has equal rewards."""
+    return max(0.5, equal_share ** (1 / sharing.GROUP_SIZE))
 
 
 def audit_s(learner: cards.CardLearner, groups: Sequence[Group]) -> float:
@@ -149,12 +160,12 @@ def audit_s(learner: cards.CardLearner, groups: Sequence[Group]) -> float:
 def span_of(crowd: swarm.Swarm, minute: int, since: float, checking_s: float) -> Span:
     versions = [each for each in crowd.chain() if each.at >= since]
     num_trained = sum(len(each.groups) for each in versions)
-    num_batches = num_trained / sharing.recipe_of(CASE).learner.groups_per_step
     founder = crowd.lives[0]
     standings = (founder.context.trust.standing(crowd.places[node].peer) for node in crowd.lives if node)
     return Span(
         minute=minute,
-        speed_up=sharing.pace_of(CASE, "4090")[1] * num_batches / (60 * SPAN_MINUTES),
+        teaching=num_trained - int(sum(each.manifest.metrics["equal_reward_groups"] for each in versions)),
+        trained=num_trained,
         steps=len(versions),
         generated=sum(each.at >= since for each in crowd.recorder.made.values()),
         discarded=sum(len(each.manifest.screened_out) for each in versions),
@@ -163,6 +174,7 @@ def span_of(crowd: swarm.Swarm, minute: int, since: float, checking_s: float) ->
         resting=sum(life.context.pause.is_resting for life in crowd.lives.values()),
         learners=fmean([len(groups_by_learner(each.manifest)) for each in versions] or [0]),
         checking=checking_s / (MINUTE_S * SPAN_MINUTES),
+        needs_workers=fmean([bool(bottleneck.needs_workers(each.manifest.metrics)) for each in versions] or [0]),
         founder_warnings=tuple(each.code for each in founder.status().health),
     )
 
@@ -183,7 +195,12 @@ async def accept_helpers(crowd: swarm.Swarm, num_helpers: int, seed: int) -> Non
 
 
 def simulate(
-    num_volunteers: int, minutes: int, seed: int, look: Callable[[swarm.Swarm, Span], None], num_helpers: int = 0
+    num_volunteers: int,
+    minutes: int,
+    seed: int,
+    look: Callable[[swarm.Swarm, Span], None],
+    num_helpers: int = 0,
+    equal_share: float = 0.0,
 ) -> list[Span]:
     checking_s = list[float]()
     takes_s = cards.CardLearner.takes_s
@@ -213,7 +230,7 @@ def simulate(
         stack.enter_context(mock.patch.object(cards.CardLearner, "_audit_s", audit_s))
         stack.enter_context(mock.patch.object(cards.CardLearner, "takes_s", timed))
         stack.enter_context(mock.patch.object(cards, "NUM_TICKS", 8))
-        stack.enter_context(mock.patch.object(scripted_engine, "quality", chance_of_reward))
+        stack.enter_context(mock.patch.object(scripted_engine, "quality", partial(chance_of_reward, equal_share)))
         stack.enter_context(mock.patch.dict(swarm.RARE_POLLS, RARE_S | {"p2prl.learner.loop.POLL_S": LEARNER_POLL_S}))
         for name, factor in SCALED.items():
             module, _, constant = name.rpartition(".")
@@ -222,30 +239,39 @@ def simulate(
         return swarm.play(scenario_of(num_volunteers, minutes, seed), watch)
 
 
-def row_of(span: Span) -> str:
-    counts = f"{span.steps} | {span.generated} | {span.discarded}"
+COLUMNS = (
+    "minute|teaching|speed-up|trained|steps|generated|discarded|staleness|proven|resting|learners|checking|in need"
+)
+
+
+def row_of(span: Span, alone: float) -> str:
+    gain = f"{span.teaching} | {span.teaching / alone:.2f}"
+    counts = f"{span.trained} | {span.steps} | {span.generated} | {span.discarded} | {span.staleness:.1f}"
     nodes = f"{span.proven} | {span.resting} | {span.learners:.0f}"
-    return f"| {span.minute} | {span.speed_up:.2f} | {counts} | {span.staleness:.1f} | {nodes} | {span.checking:.0%} |"
+    return f"| {span.minute} | {gain} | {counts} | {nodes} | {span.checking:.0%} | {span.needs_workers:.0%} |"
 
 
 @benchmark
 @click.option("--volunteers", default=100, type=click.IntRange(1), help="How many are online at a time.")
 @click.option("--helpers", default=0, type=click.IntRange(0), help="How many of them compute gradients.")
+@click.option("--equal", default=0, type=click.IntRange(0, 99), help="The percentage of groups with equal rewards.")
 @click.option("--minutes", default=90, type=click.IntRange(SPAN_MINUTES), help="How long they are watched.")
 @click.option("--seed", default=0, help="Decides who leaves, and the network's jitter.")
-def crowd(report: Report, volunteers: int, helpers: int, minutes: int, seed: int) -> None:
-    """Simulate how much faster a crowd of volunteers makes a public run."""
+def crowd(report: Report, volunteers: int, helpers: int, equal: int, minutes: int, seed: int) -> None:
+    """Simulate how many more groups with a gradient a crowd of volunteers gives a public run."""
     if helpers > volunteers:
         raise click.BadParameter("there can't be more helpers than volunteers", param_hint="--helpers")
-    spans = simulate(
-        volunteers, minutes, seed, lambda _, span: report.say(f"{row_of(span)} {span.founder_warnings}"), helpers
-    )
+    alone = fmean(span.teaching for span in simulate(0, LONE_MINUTES, seed, lambda *_: None, 0, equal / 100))
+    report.say(f"alone, {alone:.1f} groups have a gradient in {SPAN_MINUTES} minutes")
+
+    def look(_: swarm.Swarm, span: Span) -> None:
+        report.say(f"{row_of(span, alone)} {span.founder_warnings}")
+
+    spans = simulate(volunteers, minutes, seed, look, helpers, equal / 100)
     if report.as_json:
-        report.print_json({"spans": spans})
+        report.print_json({"equal": equal, "helpers": helpers, "seed": seed, "alone": alone, "spans": spans})
         return
-    click.echo(
-        "| minute | speed-up | steps | generated | discarded | staleness | proven | resting | learners | checking |"
-    )
-    click.echo("|" + "---:|" * 10)
+    click.echo(f"| {COLUMNS.replace('|', ' | ')} |")
+    click.echo("|" + "---:|" * len(COLUMNS.split("|")))
     for span in spans:
-        click.echo(row_of(span))
+        click.echo(row_of(span, alone))

@@ -5,7 +5,7 @@ supply      measures the workers' throughput, the queue of groups, and the learn
 timings     measures each learner's throughput and latency.
 delays      ranks workers by the staleness of their groups on arrival.
 
-gradients   decides whether a step is shared, balances its load, and sizes the batch.
+gradients   decides whether a step is shared, balances its load, and sizes the batch for the most learning in an hour.
 seats       releases idle members, so that they can stop their trainers.
 demand      applies backpressure, by limiting the groups that workers have in flight.
 screening   replaces a batch's groups that have no gradient by surplus ones.

@@ -24,9 +24,11 @@ class Bottleneck(NamedTuple):
 
 BOTTLENECKS = (  # A published code is an index into this tuple, so entries may only be appended.
     Bottleneck("generation", "the learner waits for rollouts or makes them itself, so more workers speed the run up"),
-    Bottleneck("training", "more workers still help, since the learner then picks from more completions"),
+    Bottleneck("generation", "many groups have equal rewards and teach nothing, so more workers speed the run up"),
     Bottleneck("training", "the workers have time to spare, so only a faster learner or a committee speeds the run up"),
-    Bottleneck("training", "workers' spare time goes unused; `p2prl recipe continue --set learner.surplus=4` uses it"),
+    Bottleneck(
+        "training", "workers' spare time goes unused; `p2prl recipe continue --set learner.surplus=auto` uses it"
+    ),
     Bottleneck("scoring", "the leader needs quicker rewards or tools, more cores, or a higher reward.concurrency"),
     Bottleneck("network", "rollouts wait to reach the leader, so it needs a faster connection or a higher swarm.down"),
     Bottleneck("generation", "larger groups would arrive too late, so faster workers help more than further ones"),
@@ -49,13 +51,14 @@ class LoadSignals(NamedTuple):
     unscored: float  # This many downloaded batches wait to be checked or scored.
     unpulled: float  # This many announced batches wait to be downloaded.
     is_scoring_full: bool  # Scoring uses all the slots or CPU time that it is allowed.
-    can_select_more: bool
+    can_select_more: bool  # Screening finds too few groups with a gradient.
     uses_surplus: bool  # The recipe allows screening.
     ready: float = 0.0  # The queue now holds the groups for this many steps. A mean would lag after a slow start.
     may_share: bool = False  # The recipe allows shared steps.
     is_shared: bool = False  # The last step was shared.
     is_starved: bool = False  # Workers have not caught up since the leader last waited for them.
     newcomers_wait: bool = False  # New keys wait for a call, or more of their groups than the next batch can take.
+    is_capped: bool = False  # Screening would use more groups than the recipe allows.
 
 
 def find(signals: LoadSignals) -> int:
@@ -66,17 +69,15 @@ def find(signals: LoadSignals) -> int:
         return NETWORK
     is_ready = signals.ready >= FULL_QUEUE_STEPS
     spares_workers = signals.may_share and not signals.is_shared and signals.is_starved
-    if not is_ready and (
-        signals.idle_share >= HIGH_IDLE_SHARE or signals.own_share >= HIGH_OWN_SHARE or spares_workers
-    ):
-        return PROBATION if signals.newcomers_wait else GENERATION
+    is_waiting = signals.idle_share >= HIGH_IDLE_SHARE or signals.own_share >= HIGH_OWN_SHARE or spares_workers
+    if not is_ready and (is_waiting or signals.can_select_more):
+        # A search can use a whole crowd, and so needs more computers than those that wait for their checks.
+        return SELECTION if signals.can_select_more else PROBATION if signals.newcomers_wait else GENERATION
+    if signals.is_capped:
+        return NO_SELECTION
     if signals.may_share:
         return SHARED if signals.is_shared else UNSHARED
-    if not signals.uses_surplus:
-        return NO_SELECTION
-    if is_ready:
-        return TRAINING
-    return SELECTION if signals.can_select_more else TRAINING
+    return TRAINING if signals.uses_surplus else NO_SELECTION
 
 
 def stated_in(metrics: Mapping[str, float]) -> Bottleneck:

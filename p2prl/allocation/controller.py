@@ -1,10 +1,9 @@
 """The leader's decisions about the swarm's work. No I/O, no clock.
 
-Machines' time goes first to the gradients of a step, where sharing it pays, and then to the rollouts of the next batch. What
-is left feeds screening. Beyond that, machines rest.
+The aim is learning in an hour, so only groups with a gradient count as supply. Workers search for those until each batch is
+full of them. Helpers compute gradients only where the leader can't keep up with that supply. Beyond that, machines rest.
 """
 
-import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, median_high
@@ -13,14 +12,16 @@ from p2prl.allocation import gradients
 from p2prl.allocation.delays import Delays
 from p2prl.allocation.demand import Demand
 from p2prl.allocation.quota import Quota
-from p2prl.allocation.screening import Candidate, Screener, Selection
-from p2prl.allocation.supply import Supply
+from p2prl.allocation.screening import MAX_BALANCES, Candidate, Selection, record, screen
+from p2prl.allocation.supply import Queue, Supply
 from p2prl.allocation.timings import TIMING_HISTORY, Claim, Timings
 from p2prl.recipe import Recipe
 from p2prl.records import Hash
+from p2prl.runtime.bounded import BoundedDict
 
-GROUP_HISTORY = 64  # The share of groups without a gradient is measured over this many groups.
-SCREENING_MARGIN = 2  # Screening asks for this multiple of the groups that it needs on average, since that need varies.
+# A search takes at most this share of the time that a lone leader generates for, so steps never get rarer than alone.
+# Without it, a crowd would load a version for every one or two groups with a gradient.
+SEARCH_SHARE = 0.5
 
 
 class Controller:
@@ -34,13 +35,11 @@ class Controller:
         self.supply = Supply(recipe)
         self.timings = Timings(leader)
         self._demand = Demand(recipe.learner, delays)
-        self._screener = Screener()
-        self._is_sharing = False
+        self._balances = BoundedDict[str, int](MAX_BALANCES)
+        self.search_s = 0.0  # After a step, the leader waits this long for a batch full of groups with a gradient.
+        self.lacks_searchers = False  # Batches lack groups with a gradient, although no worker is held back.
+        self._is_search_short = False  # The last search ended with too few of them.
         self._awaits_workers = False  # The last step was planned with too few workers, as before friends have joined.
-        # A committee's first quota has no room for screening. It gets that at the first step that is not worth sharing.
-        self._defers_screening = recipe.learner.committee > 1
-        self._had_gradient = deque[bool](maxlen=GROUP_HISTORY)  # Each entry says whether a recent group had a gradient.
-        self._num_challengers = 0.0  # Screening could use this many groups beyond a batch.
         # The median of these proposed sizes smooths noisy timings.
         self._batch_sizes = deque[int](maxlen=TIMING_HISTORY)
         self._workers = deque[Counter[str]](maxlen=TIMING_HISTORY)  # These count each recent batch's groups by worker.
@@ -59,79 +58,79 @@ class Controller:
         estimate = self.timings.estimate(members, waited_s)
         planner = gradients.forced_plan if is_forced else gradients.plan
         plan = estimate and planner(sizes, estimate._replace(supply_s=supply_s))
-        self._is_sharing = plan is not None
         self._awaits_workers = bool(supply_s) or not self.supply.batches_per_step
         return plan
 
     def resize_batch(self, sizes: Sequence[float], workers: Sequence[str], members: Mapping[str, Claim]) -> None:
-        """Set `batch_size` after a step on groups of these sizes and workers, for the members that are still there.
+        """Set `batch_size` after a step, for the members that are still there. `sizes` has its groups with a gradient.
 
         While groups are scarce, the busiest worker's part of a batch stays within the recipe's size. So a batch takes no
-        longer to generate than it would on that machine alone.
+        longer to generate than it would on that machine alone. Nor does it outgrow what a search has found.
         """
         self._workers.append(Counter(workers))
         if not members:
             self._batch_sizes.clear()
         if estimate := self.timings.estimate(members, 0.0):
             smallest = self._learner.groups_per_step
-            size = gradients.batch_size(fmean(sizes), estimate, smallest, self._learner.max_batch)
+            largest = max(smallest, len(sizes)) if self._is_search_short or not sizes else self._learner.max_batch
+            size = gradients.batch_size(fmean(sizes or [1.0]), estimate, smallest, largest)
             if self._awaits_workers:
                 supplied = sum(self._workers, Counter[str]())
                 size = min(size, smallest * supplied.total() // max(supplied.values()))
             self._batch_sizes.append(size)
             self.supply.resize(median_high(self._batch_sizes))
 
-    def screening(self) -> float:
-        """Return the oversampling factor: the number of groups to request for each batch slot."""
-        if self._learner.surplus == 1:
-            return self._learner.screening
-        return max(1.0, min(self._learner.max_screening, self.supply.affordable))
+    @property
+    def max_surplus(self) -> float:
+        """The most groups for each batch slot that are worth asking for, and that the leader can score."""
+        return max(1.0, min(self.supply.max_surplus, self.supply.affordable))
 
-    def useful_screening(self) -> float:
-        """Return the oversampling factor beyond which further groups would replace none."""
-        if not any(self._had_gradient):
-            return math.inf  # A surplus is then the only chance of a gradient.
-        num_missing = len(self._had_gradient) / sum(self._had_gradient) - 1
-        # Members' rollouts slow their gradients, so they get no margin.
-        return 1 + num_missing * (1 if self._is_sharing else SCREENING_MARGIN)
+    def record_generation_time(self, batch_s: float) -> None:
+        """Take the time in which the leader alone would generate the recipe's batch."""
+        self.search_s = min(SEARCH_SHARE * batch_s, self._learner.longest_wait_s)
 
     def screen(
-        self, batch: Sequence[Hash], eligible: Sequence[Candidate], num_proven: int, backlog: int = 0
+        self, batch: Sequence[Hash], candidates: Sequence[Candidate], queue: Queue, now: float, backlog: int = 0
     ) -> Selection:
-        """Screen a random batch. Of the `num_proven` waiting groups, the `eligible` ones may compete.
+        """Screen a random batch, and report the queue. The result is empty while the step waits for groups.
 
-        The `backlog` is groups that wait for the connection, the checks or the reward code. It counts as supply.
+        The `backlog` is groups that wait for the connection, the checks or the reward code. It counts as a surplus.
         """
-        num_slots = self.batch_size
-        self._had_gradient.extend(group.priority > 0 for group in eligible[:num_slots])
-        factor = min(self.screening(), self.useful_screening())
-        num_wanted = (factor - 1) * num_slots * len(eligible) / max(1, num_proven)
-        self._num_challengers = max(0.0, num_wanted - backlog)
-        num_spare = self.supply.num_spare(len(eligible), self.batch_size)
-        return self._screener.select(batch, eligible, num_spare, self._learner.max_screening)
+        selection = screen(batch, candidates, self._learner.max_surplus, self._balances)
+        num_filled = selection.num_found + self.supply.gradient_share * (
+            len(candidates) - selection.num_examined + backlog
+        )
+        num_filled = min(max(num_filled, (len(candidates) + backlog) / self.max_surplus), len(candidates))
+        is_short = selection.is_short and len(candidates) < self.max_surplus * len(batch)
+        self._is_search_short = is_short and self.supply.batches_per_step > 0
+        is_searching = self._is_search_short and self.supply.since_step_s(now) < self.search_s
+        num_proven = queue.num_proven - len(candidates) + num_filled
+        self.supply.observe(queue._replace(num_proven=num_proven, has_batch=bool(batch) and not is_searching), now)
+        return Selection(()) if is_searching else selection._replace(is_short=is_short)
 
     def after_step(
         self, quota: Quota, selection: Selection, ages: Iterable[int], num_members: int, now: float
     ) -> Quota:
         """Return the quota after a step. `ages` has the staleness of its groups."""
-        self._screener.record(selection)
+        record(self._balances, selection)
+        self.supply.record_screening(selection)
         # Feedback alone would take many steps to follow a new batch size.
         quota = quota._replace(proven=quota.proven * self.batch_size / self._supplied_batch)
         self._supplied_batch = self.batch_size
         # The queue is always empty at the start, which must not count as a shortage.
         if self._learner.committee == 1 or len(self.supply.cycles) > 1:
-            if self._defers_screening and not (self._is_sharing or self._awaits_workers):
-                self._defers_screening = False
-                quota = quota._replace(proven=quota.proven * self._learner.max_screening)
-            quota = self._demand.after_step(
-                quota, self.supply.cycles, ages, num_members, self.batch_size, self._num_challengers
-            )
+            surplus = min(1 / self.supply.gradient_share, self.max_surplus)
+            quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.batch_size, surplus)
         if self._awaits_workers and not self.supply.batches_per_step:
             # A lone leader always waits for groups. The quota that follows from that would let its first friends flood it.
             quota = quota._replace(proven=min(quota.proven, self._learner.max_in_flight))
-        return quota._replace(
-            leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now), batch_size=self.batch_size
-        )
+        self.lacks_searchers = self.supply.lacks_gradients and self.is_stretched(quota)
+        rests = self._learner.max_surplus > 1 and self.supply.is_enough(now) and not self.lacks_searchers
+        return quota._replace(leader_rests=rests, batch_size=self.batch_size)
+
+    def is_stretched(self, quota: Quota) -> bool:
+        """Whether the quota is so high that it holds no worker back."""
+        return quota.proven > self._learner.max_quota() / 2
 
     def after_wait(self, quota: Quota, wait_s: float, now: float) -> Quota:
         """Return the quota while the learner lacks a batch, and would wait `wait_s` for it."""

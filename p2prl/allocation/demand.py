@@ -55,7 +55,6 @@ class QueueState(msgspec.Struct, frozen=True):
     age: float
     waited: float = 0.0
     expired: int = 0
-    challengers: float = 0.0  # Screening wants this many groups beyond the batch. They don't count as `spare`.
     reserve: float = 1.0  # The controller aims at a surplus of this many batches.
 
 
@@ -69,9 +68,9 @@ def after_step(quota: float, queue: QueueState, max_age: int) -> float:
     delay = 1 + queue.age
     goal = queue.wanted * min(queue.reserve, RESERVE_PER_AGE * max_age)
     expected = max(queue.spare + TREND_WEIGHT * delay * min(0.0, queue.spare - queue.before), min(queue.spare, goal))
-    in_flight = (queue.wanted + queue.challengers) * (1 + delay) + max(0.0, queue.spare)
+    in_flight = queue.wanted * (1 + delay) + max(0.0, queue.spare)
     # A cut takes effect without waiting for the steps whose groups are already queued.
-    queued = max(0.0, queue.spare) / (queue.wanted + queue.challengers)
+    queued = max(0.0, queue.spare) / queue.wanted
     change = (goal - expected) / in_flight / max(2.0, delay - queued)
     if queue.spare < 0:
         room = max(0.0, 1 - STALENESS_MARGIN * queue.age / max_age)
@@ -81,7 +80,7 @@ def after_step(quota: float, queue: QueueState, max_age: int) -> float:
     return quota * (1 + max(-MAX_CHANGE, min(change, MAX_CHANGE)))
 
 
-def reserve_for(counts: Sequence[int], wanted: int) -> float:
+def reserve_for(counts: Sequence[float], wanted: int) -> float:
     """Return the reserve, in batches, that covers the usual change in the number of waiting groups from step to step."""
     changes = [abs(after - before) for before, after in itertools.pairwise(counts)]
     return max(MIN_RESERVE, min(1.0, fmean(changes or [0.0]) / wanted))
@@ -92,12 +91,11 @@ class _QuotaController:
 
     def __init__(self, max_age: int) -> None:
         self._max_age = max_age
-        self._count = 0
+        self._count = 0.0
         self._announced = deque[float](maxlen=1 + max_age)  # These are the last versions' quotas, the newest first.
 
-    def next(self, quota: float, count: int, queue: QueueState) -> float:
-        demand = queue.wanted + queue.challengers
-        queue = msgspec.structs.replace(queue, spare=count - demand, before=self._count - demand)
+    def next(self, quota: float, count: float, queue: QueueState) -> float:
+        queue = msgspec.structs.replace(queue, spare=count - queue.wanted, before=self._count - queue.wanted)
         self._count = count
         # Groups are missing because of the quota under which they were sampled: a rise since then is still on its way.
         self._announced.appendleft(quota)
@@ -120,7 +118,7 @@ class _Rations:
         self._rests = [False] * NUM_TIERS
         self._slack = [1.0] * NUM_TIERS
 
-    def next(self, wanted: int, spare: float, waited: float, num_members: int) -> tuple[float, ...]:
+    def next(self, wanted: float, spare: float, waited: float, num_members: int) -> tuple[float, ...]:
         """Return each tier's ration.
 
         `spare` is the surplus at the last step, in batches. `waited` is the time that this step waited, in steps.
@@ -149,7 +147,7 @@ class _Rations:
             rations.append(math.inf if is_freshest else min(share * wanted / num_workers, rations[-1]))
         return tuple(rations)
 
-    def _shares(self, wanted: int, cap: float) -> list[float]:
+    def _shares(self, wanted: float, cap: float) -> list[float]:
         """Return the share of a batch that each tier has lately supplied, with at most `cap` from one worker."""
         shares = [0.0] * NUM_TIERS
         for worker, count in sum(self._arrivals, Counter[str]()).items():
@@ -192,25 +190,27 @@ class Demand:
         ages: Iterable[int],
         num_members: int,
         wanted: int,
-        challengers: float = 0.0,
+        surplus: float = 1.0,
     ) -> Quota:
         """Return the quota after a step. `ages` has the staleness of its groups.
 
-        A batch takes `wanted` groups, and screening could use `challengers` more.
+        A batch takes `wanted` groups, and screening examines `surplus` groups for each of them.
         """
         last = cycles[-1]
         # The wait for the first batch includes the start of the engines.
         waited = last.idle_s / max(last.busy_s, MIN_S) if len(cycles) > 1 else 0.0
         reserve = reserve_for([cycle.num_proven for cycle in cycles], wanted)
+        # A search finds its groups by chance, and a step that finds too few goes ahead instead of waiting.
+        searched_share = 1 - 1 / surplus
+        reserve = min(1.0, reserve + searched_share / math.sqrt(wanted))
+        num_missing = searched_share * (wanted - last.num_proven)
         queue = QueueState(
             spare=0.0,
             before=0.0,
             wanted=wanted,
             age=fmean(ages),
-            waited=waited,
+            waited=max(waited, num_missing / wanted),
             expired=len(last.expired),
-            # Challengers double as a reserve. Requesting fewer than screening can use leaves none to grow stale.
-            challengers=max(0.0, challengers - (reserve + 1 / 2) * wanted),
             reserve=reserve,
         )
         self._waits_since = None
@@ -219,11 +219,11 @@ class Demand:
         new = self._new.next(
             before.new, last.num_new, QueueState(0.0, 0.0, wanted / NEWCOMER_ONE_IN, queue.age, waited)
         )
-        rations = self._rations.next(wanted, num_proven / wanted - 1, waited, num_members)
-        return self._bounded(Quota(proven, min(new, proven), rations))
+        rations = self._rations.next(wanted * surplus, num_proven / wanted - 1, waited, num_members)
+        return self._bounded(Quota(proven, min(new, proven), rations), surplus)
 
-    def _bounded(self, quota: Quota) -> Quota:
+    def _bounded(self, quota: Quota, surplus: float = 1.0) -> Quota:
         return quota._replace(
-            proven=max(MIN_QUOTA, min(quota.proven, self._learner.max_quota)),
+            proven=max(MIN_QUOTA, min(quota.proven, self._learner.max_quota(surplus))),
             new=max(MIN_QUOTA, min(quota.new, self._learner.max_in_flight)),
         )

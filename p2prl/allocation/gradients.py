@@ -1,8 +1,10 @@
 """Decide whether sharing a step pays, and who computes the gradient of which groups. Pure functions of expected times.
 
-A group's size is its work in tokens. A machine that gets no group is free to generate.
+A group's size is its work in tokens, and those without a gradient are left out. A machine that gets no group is free to
+generate.
 """
 
+import heapq
 import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
@@ -14,6 +16,9 @@ MEMBER_GAIN = 1.02  # A larger team must be this much faster than a smaller one.
 # While generation is the bottleneck, the leader trains alone if that takes at most this share of the time between batches.
 # That time includes its own lone steps, so a share near 1 would keep it from ever sharing again.
 LONE_SHARE = 0.75
+# A step on this many groups with a gradient learns half as much as one on very many: McCandlish et al. 2018, arXiv
+# 1812.06162. benchmarks/learning/batch.md has our measurements.
+CRITICAL_BATCH = 32.0
 CHECK_COST = 2.0  # A check costs as much as two gradients, since it has two more forward passes.
 # The demo sets this environment variable for its nodes, since the built-in model's steps are too short to be worth sharing.
 FORCE_SHARING = "P2PRL_FORCE_SHARING"
@@ -106,33 +111,29 @@ def forced_plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
     return Plan(team, assign_groups(sizes, team).end_s, patience_s=FORCED_PATIENCE_S) if len(team) > 1 else None
 
 
+def learning_speed(num_groups: float, step_s: float) -> float:
+    """Return the learning in a second, in a unit that serves only for comparisons."""
+    return num_groups / (num_groups + CRITICAL_BATCH) / step_s
+
+
 def batch_size(group_size: float, estimate: Estimate, smallest: int, largest: int) -> int:
-    """Return the recipe's batch, grown with the learners' capacity, if they could share such a batch.
+    """Return the size with which the learners learn most in an hour, where each group has a gradient.
 
-    The capacity is their throughput in multiples of the fastest one's. Up to four machines, the batch follows its square
-    root, so that half of the gain goes into more steps. Beyond that, all of it goes into the batch: a completion takes no
-    less time in a larger swarm, so still shorter steps would only add staleness.
-
-    A slow member may need a whole step for one group. The batch also gets a group for each such member that would be left
-    idle, since that makes the step no longer.
+    A larger batch spreads a shared step's fixed costs, and has a group for each slow member that would be left idle.
     """
-
-    def grown(team: Mapping[str, Learner]) -> int:
-        speeds = [1 / learner.token_s for learner in team.values()]
-        capacity = sum(speeds) / max(speeds)
-        return min(round(smallest * max(math.sqrt(capacity), capacity / 2)), largest)
-
-    def batch_of(num_groups: int) -> dict[Hash, float]:
-        return {number.to_bytes(4): group_size for number in range(num_groups)}
-
-    if largest == smallest:
-        return smallest
-    if (shared := plan(batch_of(grown(estimate.learners)), estimate._replace(supply_s=0.0))) is None:
-        return smallest
-    size = grown(shared.learners)
-    units, end_s = assign_groups(batch_of(size), estimate.learners)
-    idle = (learner for peer, learner in estimate.learners.items() if peer not in units)
-    return min(size + sum(learner.delivery_s(group_size) <= MIN_GAIN * end_s for learner in idle), largest)
+    deliveries = (
+        (learner.delivery_s(num * group_size), peer)
+        for peer, learner in estimate.learners.items()
+        for num in range(1, 1 + (largest if peer == estimate.leader else int(min(largest, learner.max_groups))))
+    )
+    speeds = {smallest: MIN_GAIN * learning_speed(smallest, estimate.alone_token_s * group_size * smallest)}
+    members = set[str]()
+    for size, (end_s, peer) in enumerate(heapq.nsmallest(largest, deliveries), 1):
+        members |= {peer} - {estimate.leader}
+        if size >= smallest and members:
+            speed = learning_speed(size, end_s + estimate.add_s * len(members) + estimate.finish_s)
+            speeds[size] = max(speed, speeds.get(size, 0.0))
+    return max(speeds, key=speeds.__getitem__)
 
 
 def with_samples(chosen: Plan, sizes: Mapping[Hash, float], leader: str, members: Collection[str]) -> Plan:

@@ -1,8 +1,8 @@
 """The in-flight quota: each worker generates only as many groups as the learner can use.
 
 The leader announces quotas in leases (its signed heartbeats) and manifests. A worker's key
-is new until enough of its groups were verified, and proven after that. Screening picks each batch from up to
-`learner.screening` times as many groups, and so raises the demand.
+is new until enough of its groups were verified, and proven after that. Screening picks each batch from many more
+groups, and so raises the demand.
 
 A group is in flight from the start of its sampling until it is trained on or given up. The leader lowers the quotas where
 groups are to spare, and raises them where some are missing (`demand.py`).
@@ -20,7 +20,7 @@ from typing import NamedTuple, Self
 
 from p2prl.allocation.delays import NUM_TIERS
 from p2prl.network.limits import NEWCOMER_ONE_IN
-from p2prl.recipe.sections import IN_FLIGHT, LearnerSection
+from p2prl.recipe.sections import IN_FLIGHT, USUAL_SURPLUS, LearnerSection
 from p2prl.records import Lease, Manifest
 from p2prl.trust.reputation import short_peer_hash
 from p2prl.trust.store import NEW_GROUPS
@@ -89,15 +89,21 @@ def initial_quota(learner: LearnerSection, num_workers: int) -> Quota:
     """Return the quota of a swarm that has not trained yet."""
     num_batches = IN_FLIGHT if learner.committee == 1 else SHARED_IN_FLIGHT
     per_worker = min(learner.max_in_flight, num_batches * learner.groups_per_step / num_workers)
-    # A committee starts without screening, since its members may have no time to spare.
-    screening = learner.max_screening if learner.committee == 1 else 1
-    return Quota(per_worker * screening, per_worker / NEWCOMER_ONE_IN)
+    # A committee starts without a surplus, since its members may have no time to spare.
+    surplus = min(learner.max_surplus, USUAL_SURPLUS) if learner.committee == 1 else 1
+    return Quota(per_worker * surplus, per_worker / NEWCOMER_ONE_IN)
 
 
 def with_floor(quota: Quota, learner: LearnerSection, num_workers: int) -> Quota:
     """Leave each worker its share of one step, so that workers that ignore their quota can't drive down all others'."""
     share = min(learner.max_in_flight, learner.groups_per_step / num_workers)
     return quota._replace(proven=max(quota.proven, share), new=max(quota.new, share / NEWCOMER_ONE_IN))
+
+
+def leaders_quota(quota: Quota, learner: LearnerSection, num_missing: int) -> float:
+    """Return the groups in flight of a leader whose next batch lacks so many. A surplus would slow its trainer."""
+    share = min(quota.proven, learner.max_quota()) / min(learner.max_surplus, USUAL_SURPLUS)
+    return 0.0 if quota.leader_rests else max(share, num_missing)
 
 
 def on_probation(quota: float, num_checked: int) -> float:

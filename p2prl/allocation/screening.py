@@ -1,8 +1,9 @@
 """Turn surplus rollouts into better batches: replace the groups without a gradient. No I/O, no clock.
 
 A group whose rewards are all equal has no advantages, and usually no gradient. `batch_selection` first samples a batch
-at random, ignoring rewards, lengths and arrival times. Further waiting groups ("challengers") then compete with the sampled
-ones, and the losers are screened out. Each group competes once.
+at random, ignoring rewards, lengths and arrival times. Further waiting groups ("challengers") are then examined in the same
+random order, until enough with a gradient are found. Each group is examined once, and those behind it stay a fair sample.
+Preferring a high variance instead would change what is learned, since it favours the prompts with the noisiest rewards.
 
 Screening decides which of a worker's groups are trained on, but hardly how many: its total stays within SLACK of what
 random sampling gave it. So faked variance gains no batch slots, and a worker whose rewards vary little loses none.
@@ -10,111 +11,88 @@ random sampling gave it. So faked variance gains no batch slots, and a worker wh
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from statistics import fmean
 from typing import NamedTuple
 
 from p2prl.records import MAX_SCREENED_OUT, Hash
 from p2prl.runtime.bounded import BoundedDict
 
 MAX_BALANCES = 16_384  # Beyond this number, the worker that has been idle longest is forgotten.
-# A worker may gain or lose this many batch slots, so that workers with one waiting group can compete.
-SLACK = 4
+# A worker may gain or lose this many batch slots in all, since it finds its groups with a gradient by chance.
+SLACK = 16
 
 
 class Candidate(NamedTuple):
-    """An admitted group. A node gives it a `priority` of 1 if it has a gradient, and otherwise 0.
-
-    Preferring a high variance instead would change what is learned, since it favours the prompts with the noisiest rewards.
-    """
-
-    id: bytes
+    id: Hash
     worker: str
-    priority: float
-
-
-class Screened(NamedTuple):
-    """The result of screening. A worker's balance is its total of randomly sampled slots, minus the slots it got."""
-
-    kept: tuple[bytes, ...]
-    screened_out: tuple[bytes, ...]
-    balances: dict[str, int]
-
-
-def reward_variance(rewards: Sequence[float]) -> float:
-    """Return the population variance to 9 digits, so that rounding errors break no ties."""
-    if min(rewards) == max(rewards):
-        return 0.0
-    mean = fmean(rewards)
-    return float(f"{fmean((reward - mean) ** 2 for reward in rewards):.9g}")
-
-
-def screen(sampled: Sequence[Candidate], challengers: Sequence[Candidate], balances: Mapping[str, int]) -> Screened:
-    """Keep as many groups as were sampled. Ties go to the earlier group, so both sequences must be in random order.
-
-    No worker gets more than half of the slots, unless random sampling gave it more.
-
-    >>> screen([Candidate(b"solved", "ann", 0.0)], [Candidate(b"mixed", "bo", 0.25)], {})
-    Screened(kept=(b'mixed',), screened_out=(b'solved',), balances={'bo': -1, 'ann': 1})
-    """
-    ranked = sorted((*sampled, *challengers), key=lambda group: -group.priority)
-    num_sampled = Counter(group.worker for group in sampled)
-    entitled = {group.worker: balances.get(group.worker, 0) + num_sampled[group.worker] for group in ranked}
-    owed: list[Candidate] = []
-    allowed: list[Candidate] = []
-    num_seen = Counter[str]()
-    for group in ranked:
-        worker = group.worker
-        num_seen[worker] += 1
-        limit = min(entitled[worker] + SLACK, max(num_sampled[worker], len(sampled) // 2, 1))
-        if num_seen[worker] <= entitled[worker] - SLACK:
-            owed.append(group)
-        elif num_seen[worker] <= limit:
-            allowed.append(group)
-    kept = {group.id: group.worker for group in (*owed, *allowed)[: len(sampled)]}
-    num_kept = Counter(kept.values())
-    return Screened(
-        kept=tuple(kept),
-        screened_out=tuple(group.id for group in ranked if group.id not in kept),
-        balances={worker: num - num_kept[worker] for worker, num in entitled.items()},
-    )
+    has_gradient: bool
 
 
 class Selection(NamedTuple):
-    """A batch after screening. `displaced` maps each group that screening added to the group that it replaced."""
+    """A batch after screening. `displaced` maps each group that screening added to the group that it replaced.
+
+    A worker's balance is its total of randomly sampled slots, minus the slots it got.
+    """
 
     batch: tuple[Hash, ...]
     displaced: Mapping[Hash, Hash] = {}
     screened_out: tuple[Hash, ...] = ()
     balances: Mapping[str, int] = {}
+    num_examined: int = 0  # This counts the candidates of the random batch, and the challengers.
+    num_found: int = 0  # This many of them had a gradient, and a worker that had not used up its share.
+    is_short: bool = False  # Further challengers would have been examined.
 
 
-class Screener:
-    """Keeps the workers' balances between steps. Only `record` changes them, since a step may fail."""
+def screen(
+    batch: Sequence[Hash], candidates: Sequence[Candidate], surplus: float, balances: Mapping[str, int]
+) -> Selection:
+    """Screen a random batch, with at most `surplus` candidates for each of its own. They must be in random order.
 
-    def __init__(self) -> None:
-        self._balances = BoundedDict[str, int](MAX_BALANCES)
+    No worker gets more than half of the slots, unless random sampling gave it more.
 
-    def select(self, batch: Sequence[Hash], eligible: Sequence[Candidate], num_spare: int, factor: int) -> Selection:
-        """Screen a random batch with at most `num_spare` further groups, and `factor` for each slot in all.
+    >>> screen([b"solved"], [Candidate(b"solved", "ann", False), Candidate(b"mixed", "bo", True)], 2, {})[:4]
+    ((b'mixed',), {b'mixed': b'solved'}, (b'solved',), {'ann': 1, 'bo': -1})
+    """
+    in_batch = set(batch)
+    sampled = [group for group in candidates if group.id in in_batch]
+    max_challengers = min(int((surplus - 1) * len(sampled)), MAX_SCREENED_OUT)
+    challengers = [group for group in candidates if group.id not in in_batch][:max_challengers]
+    idle = [group for group in sampled if not group.has_gradient]
+    num_slots = Counter(group.worker for group in sampled)
+    max_slots = {group.worker: max(num_slots[group.worker], len(batch) // 2, 1) for group in candidates}
+    balance = Counter({group.worker: balances.get(group.worker, 0) for group in (*sampled, *challengers)})
+    displaced: dict[Hash, Hash] = {}
+    screened_out: list[Hash] = []
+    num_found = len(sampled) - len(idle)
+    for group in challengers:
+        if num_found == len(sampled):
+            break
+        worker = group.worker
+        may_gain = balance[worker] > -SLACK and num_slots[worker] < max_slots[worker]
+        losers = (each for each in idle if each.worker == worker or (may_gain and balance[each.worker] < SLACK))
+        loser = min(losers, key=lambda each: balance[each.worker], default=None) if group.has_gradient else None
+        num_found += group.has_gradient and (may_gain or loser is not None)
+        screened_out.append((loser or group).id)
+        if loser:
+            idle.remove(loser)
+            displaced[group.id] = loser.id
+            for gainer, change in ((worker, 1), (loser.worker, -1)):
+                balance[gainer] -= change
+                num_slots[gainer] += change
+    replacements = {loser: winner for winner, loser in displaced.items()}
+    return Selection(
+        batch=tuple(replacements.get(group_id, group_id) for group_id in batch),
+        displaced=displaced,
+        screened_out=tuple(screened_out),
+        balances=dict(balance),
+        num_examined=len(sampled) + len(screened_out),
+        num_found=num_found,
+        is_short=num_found < len(sampled) and len(challengers) < max_challengers,
+    )
 
-        `eligible` has the waiting groups that may compete, in selection order.
-        """
-        in_batch = set(batch)
-        sampled = [group for group in eligible if group.id in in_batch]
-        others = [group for group in eligible if group.id not in in_batch]
-        num_challengers = min(num_spare, (factor - 1) * len(sampled), MAX_SCREENED_OUT)
-        result = screen(sampled, others[:num_challengers], self._balances)
-        losers = [group_id for group_id in result.screened_out if group_id in in_batch]
-        winners = [group_id for group_id in result.kept if group_id not in in_batch]
-        replacement = dict(zip(losers, winners, strict=True))
-        return Selection(
-            batch=tuple(replacement.get(group_id, group_id) for group_id in batch),
-            displaced=dict(zip(winners, losers, strict=True)),
-            screened_out=result.screened_out,
-            balances=result.balances,
-        )
 
-    def record(self, selection: Selection) -> None:
-        for worker in selection.balances:
-            self._balances.pop(worker, None)
-        self._balances |= {worker: balance for worker, balance in selection.balances.items() if balance}
+def record(balances: BoundedDict[str, int], selection: Selection) -> None:
+    """Keep the balances of a step that was made."""
+    for worker, balance in selection.balances.items():
+        balances.pop(worker, None)
+        if balance:
+            balances[worker] = balance

@@ -4,8 +4,9 @@ A hundred workers with a fraction of a group each would all download every versi
 each. So only as many are on duty as the learner can use. Every volunteer asks now and then, and the leader changes the
 answers once in a round, which lasts for about a step:
 
-* While most workers are busy, and groups are short or the quota holds nobody back, it calls proven volunteers. If there are
-  too few, it calls one new key, as long as the new keys' share of the next batch has room.
+* While most workers are busy, and groups are short or the quota holds nobody back, it calls proven volunteers, and no
+  more until their engines have started. If there are too few, it calls one new key, as long as the new keys' share of the
+  next batch has room.
 * Otherwise it releases some of those that are mostly idle.
 * Members of the committee generate only while groups are short, since that delays their gradients.
 * Whatever the need, it calls the next volunteer every few rounds, so that everybody gets a turn.
@@ -31,9 +32,8 @@ ROTATION_ROUNDS = 30
 PATIENT_ROUNDS = (
     6  # After a shortage of this many rounds, volunteers are called even if the workers say that they are idle.
 )
-NUM_AWAITED = 2  # A new key that was called is expected to deliver this many groups for each step,
-STARTING_ROUNDS = 4  # for this long if none of them has passed yet,
-PROBATION_ROUNDS = 10  # and otherwise for this long.
+START_S = 300.0  # A called volunteer that has delivered nothing after this time holds up no further call.
+PROBATION_S = 600.0  # A called key needs about this long to start and to deliver the groups that prove it.
 
 
 class Volunteer(NamedTuple):
@@ -45,6 +45,7 @@ class Volunteer(NamedTuple):
     is_on_duty: bool  # It says that it generates. Only a leader that has not met it yet goes by that.
     is_idle: bool  # It says that it has lately had nothing to do for most of the time.
     is_member: bool  # It computes gradients, which delays its rollouts, so others generate first.
+    is_starting: bool = False  # It says that it has delivered nothing since its call.
 
 
 class Need(NamedTuple):
@@ -56,6 +57,7 @@ class Need(NamedTuple):
     )
     new_slots: float  # A batch has this many slots for new keys.
     waiting: Mapping[str, int]  # This counts the waiting groups of each new key.
+    is_new: Callable[[str], bool] = lambda peer: True  # A key may have been proven since it last asked.
 
 
 @dataclass
@@ -64,6 +66,7 @@ class _Entry:
     is_on_duty: bool
     expires_at: float
     since_round: int
+    told_at: float
     is_told: bool = True  # It has asked since its call.
     floods: bool = False  # This new key sends more than it may. It is not called, and takes no other key's turn.
 
@@ -73,6 +76,8 @@ class Shifts:
         self._entries: dict[str, _Entry] = {}  # Those that have waited longest come first.
         self._served = BoundedDict[str, int](MAX_VOLUNTEERS)  # This has the round after each network's last call.
         self._round = 0
+        self._round_at = 0.0
+        self._round_s = 0.0
         self._rotated_round = 0
         self._num_short = 0  # Groups have been short in this many rounds in a row.
 
@@ -98,6 +103,7 @@ class Shifts:
             entry.volunteer = volunteer
             entry.expires_at = expires_at
             entry.since_round = entry.since_round if entry.is_told else self._round
+            entry.told_at = entry.told_at if entry.is_told else self._round_at
             entry.is_told = True
             return entry.is_on_duty
         new = [entry for entry in self._entries.values() if entry.volunteer.is_new]
@@ -106,16 +112,19 @@ class Shifts:
             return None
         has_room = volunteer.is_new and sum(not entry.floods for entry in new) < NUM_FIRST_NEW
         is_on_duty = has_room or (volunteer.is_on_duty and (volunteer.has_progress or not volunteer.is_new))
-        self._entries[peer] = _Entry(volunteer, is_on_duty, expires_at, self._round)
+        self._entries[peer] = _Entry(volunteer, is_on_duty, expires_at, self._round, self._round_at)
         if is_on_duty:
             self._served[volunteer.network] = self._round + 1
         return is_on_duty
 
     def next_round(self, need: Need, now: float) -> None:
         self._round += 1
+        self._round_s = min(now - self._round_at, PROBATION_S)
+        self._round_at = now
         self._num_short = self._num_short + 1 if need.is_short else 0
         self._entries = {peer: entry for peer, entry in self._entries.items() if now < entry.expires_at}
         for peer, entry in self._entries.items():
+            entry.volunteer = entry.volunteer._replace(is_new=entry.volunteer.is_new and need.is_new(peer))
             entry.floods = need.waiting.get(peer, 0) > (NEW_GROUPS if entry.is_on_duty else 1)
         lacks_workers = self._staff_with_proven(need)
         new = self._find(lambda entry: entry.volunteer.is_new)
@@ -132,8 +141,10 @@ class Shifts:
         idle = [peer for peer in working if self._entries[peer].volunteer.is_idle and peer not in members]
         is_busy = 2 * len(idle) <= len(working) or self._num_short > PATIENT_ROUNDS  # Workers can lie about that.
         wants_more = (need.is_short or need.is_stretched) and is_busy
-        num_told = sum(self._entries[peer].is_told for peer in working)
-        num_wanted = max(MIN_ON_DUTY, num_told + (math.ceil(CHANGE * num_told) if wants_more else 0)) - len(working)
+        num_started = sum(not self._is_starting(self._entries[peer]) for peer in working)
+        num_wanted = max(MIN_ON_DUTY, num_started + (math.ceil(CHANGE * num_started) if wants_more else 0)) - len(
+            working
+        )
         num_missing = sum(
             not self._call(lambda each: not each.is_new and not each.is_member) for _ in range(num_wanted)
         )
@@ -145,12 +156,16 @@ class Shifts:
 
     def _has_room(self, new: list[str], need: Need) -> bool:
         """Whether a further new key's groups would soon be used. Those of keys that were called lately are on their way."""
+        num_awaited = NEW_GROUPS * self._round_s / PROBATION_S  # A key on probation delivers so many in a round.
         recent = [peer for peer in new if self._is_awaited(self._entries[peer])]
-        return sum(max(need.waiting.get(peer, 0), NUM_AWAITED * (peer in recent)) for peer in new) < need.new_slots
+        return sum(max(need.waiting.get(peer, 0), num_awaited * (peer in recent)) for peer in new) < need.new_slots
+
+    def _is_starting(self, entry: _Entry) -> bool:
+        return not entry.is_told or (entry.volunteer.is_starting and self._round_at - entry.told_at < START_S)
 
     def _is_awaited(self, entry: _Entry) -> bool:
-        num_rounds = PROBATION_ROUNDS if entry.volunteer.has_progress else STARTING_ROUNDS
-        return not entry.is_told or self._round - entry.since_round < num_rounds
+        patience_s = PROBATION_S if entry.volunteer.has_progress else START_S
+        return not entry.is_told or self._round_at - entry.told_at < patience_s
 
     def _call(self, is_suited: Callable[[Volunteer], bool]) -> bool:
         """Call one resting volunteer, from the network whose last call is longest ago. Return whether there was one."""

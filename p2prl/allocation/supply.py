@@ -1,7 +1,7 @@
 """Measure the throughput of rollouts at the leader, which is called the supply. No I/O, no clock.
 
 The supply is the scored completions that proven workers deliver while the learner makes one step, in batches. So a
-slow link, judge or tool lowers it as slow workers do.
+slow link, judge or tool lowers it as slow workers do. Only its `gradient_share` fills the slots of a screened batch.
 """
 
 import math
@@ -11,18 +11,21 @@ from dataclasses import dataclass, field
 from statistics import fmean, median_low
 from typing import NamedTuple
 
+from p2prl.allocation.screening import Selection
 from p2prl.recipe import Recipe
+from p2prl.recipe.sections import MAX_SURPLUS, USUAL_SURPLUS
 from p2prl.records import Hash
 
 SUPPLY_HISTORY = 4  # Throughput is measured over this many steps.
 MAX_RESERVE = 1  # At most this many batches are kept for later steps, since more would only grow stale.
-# A surplus counts as steady up to this multiple of the smallest recent one, and beyond it as a burst.
-BURST_FACTOR = 2
 # Scoring may use this share of the leader's cores. More would slow steps by more than a surplus gains.
 MAX_SCORING_LOAD = 1 / 3
 PATIENCE = 3.0  # The leader generates again after it has waited for a batch as long as this many steps take.
 MIN_PATIENCE_S = 2.0
 STARVED_SHARE = 0.1  # The learner is starved if it waits for groups for more than this share of a cycle.
+# After this many groups in a row without a gradient, the task is solved or hopeless, and no crowd should search it.
+MAX_BARREN = 4096
+CAP_MARGIN = 1.5
 MIN_S = 1e-3
 
 
@@ -30,7 +33,7 @@ class Queue(NamedTuple):
     """What the learner finds when it looks for a batch."""
 
     supplied: Mapping[Hash, int]  # This maps each group of another proven worker to its number of completions.
-    num_proven: int  # This many groups could fill a batch slot, including the leader's own.
+    num_proven: float  # This many batch slots could be filled, also with the leader's own groups.
     has_batch: bool
     num_new: int = 0  # This many groups come from new keys.
     expired: Collection[Hash] = ()  # These groups of proven workers have grown too stale.
@@ -40,7 +43,7 @@ class Queue(NamedTuple):
 class Cycle:
     """The time from one step's end to the next one's. `num_proven` and `num_new` count the queue at its start."""
 
-    num_proven: int
+    num_proven: float
     num_new: int
     idle_s: float = 0.0
     total_s: float = 0.0
@@ -58,7 +61,9 @@ class Supply:
     def __init__(self, recipe: Recipe) -> None:
         self.num_slots = recipe.learner.groups_per_step
         self._group_size = recipe.sampling.group_size
-        self._keeps_reserve = recipe.learner.surplus > 1
+        self._recipe_surplus = recipe.learner.max_surplus
+        self._num_barren = 0  # So many groups have been examined since the last one with a gradient.
+        self._screened = deque[Selection](maxlen=SUPPLY_HISTORY)
         self.cycles = deque[Cycle](maxlen=SUPPLY_HISTORY)
         self.shortage_s = 0.0  # This holds `starved_s` until workers fill the batches by themselves.
         self._open: Cycle | None = None
@@ -96,12 +101,44 @@ class Supply:
     def end_cycle(self, scoring_s: float, now: float) -> None:
         """Record the end of a step. `scoring_s` is the cycle's CPU time for scoring, divided by the leader's cores."""
         cycle = self._open or Cycle(self.num_slots, 0, num_slots=self.num_slots)
-        cycle.total_s = 0.0 if self._began_at is None else now - self._began_at
+        cycle.total_s = self.since_step_s(now)
         cycle.scoring_s = scoring_s
         self.cycles.append(cycle)
         self._open = None
         self._began_at = now
         self.shortage_s = self.starved_s or self._remaining_shortage_s()
+
+    def record_screening(self, selection: Selection) -> None:
+        self._screened.append(selection)
+        self._num_barren = 0 if selection.num_found else self._num_barren + selection.num_examined
+
+    @property
+    def max_surplus(self) -> int:
+        """The most groups for each batch slot that are worth asking for."""
+        return min(self._recipe_surplus, USUAL_SURPLUS) if self._num_barren > MAX_BARREN else self._recipe_surplus
+
+    @property
+    def is_capped(self) -> bool:
+        """Whether the recipe's own surplus has left most of the last batches far from full."""
+        num_capped = sum(
+            each.num_examined > CAP_MARGIN * self._recipe_surplus * each.num_found for each in self._screened
+        )
+        return self._recipe_surplus < MAX_SURPLUS and not self.lacks_gradients and 2 * num_capped > len(self._screened)
+
+    @property
+    def gradient_share(self) -> float:
+        """The share of the workers' groups that screening could use, which is at least what `max_surplus` allows."""
+        num_examined = sum(each.num_examined for each in self._screened)
+        share = sum(each.num_found for each in self._screened) / num_examined if num_examined else 1.0
+        return max(share, 1 / self.max_surplus)
+
+    @property
+    def lacks_gradients(self) -> bool:
+        """Whether most of the last batches would have taken more groups with a gradient."""
+        return 2 * sum(each.is_short for each in self._screened) > len(self._screened)
+
+    def since_step_s(self, now: float) -> float:
+        return 0.0 if self._began_at is None else now - self._began_at
 
     def _remaining_shortage_s(self) -> float:
         """Return the shortage that remains while the learner drains its queue.
@@ -109,8 +146,9 @@ class Supply:
         The learner does not wait then, but workers still have no time to spare.
         """
         # Beside a leader that always generates, the quota lets workers supply only a part of each batch.
-        is_short = self._keeps_reserve and 0 < self.batches_per_step < 1 and not self.has_reserve
-        return min(self.shortage_s, self._step_s / self.batches_per_step) if is_short else 0.0
+        num_filled = self.batches_per_step * self.gradient_share
+        is_short = self.max_surplus > 1 and 0 < num_filled < 1 and not self.has_reserve
+        return min(self.shortage_s, self._step_s / num_filled) if is_short else 0.0
 
     @property
     def batches_per_step(self) -> float:
@@ -131,11 +169,11 @@ class Supply:
     @property
     def has_reserve(self) -> bool:
         """Whether the queue is full. Backpressure then throttles workers, so their throughput understates their capacity."""
-        return len(self._waiting) >= (1 + MAX_RESERVE) * self.num_slots
+        return len(self._waiting) * self.gradient_share >= (1 + MAX_RESERVE) * self.num_slots
 
     @property
     def idle_share(self) -> float:
-        """The share of its time in which the learner has had no batch."""
+        """The share of its time in which the learner has waited for groups."""
         return sum(cycle.idle_s for cycle in self.cycles) / self._total_s
 
     @property
@@ -153,26 +191,15 @@ class Supply:
         return self._idle_since is not None and now - self._idle_since > max(MIN_PATIENCE_S, PATIENCE * longest_s)
 
     def is_enough(self, now: float) -> bool:
-        """Whether workers fill the batches without the leader's own engine."""
+        """Whether workers fill the batches without the leader's own engine, with groups of any kind."""
         waited_s = 0.0 if self._idle_since is None else now - self._idle_since
         # After a long wait, the mean supply may still count workers that have left.
         has_stalled = len(self.cycles) > 1 and self.cycles[-1].idle_s >= max(
             MIN_PATIENCE_S, (PATIENCE - 1) * self._step_s
         )
-        is_supplied = self.has_reserve or (self.batches_per_step >= 1 and not has_stalled)
+        is_stocked = len(self._waiting) >= (1 + MAX_RESERVE) * self.num_slots
+        is_supplied = is_stocked or (self.batches_per_step >= 1 and not has_stalled)
         return is_supplied and waited_s < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
-
-    def num_spare(self, num_waiting: int, num_slots: int) -> int:
-        """Return how many of the waiting groups can be used up beside a batch, without making a later step wait.
-
-        A leader that always generates needs no reserve, which would only grow stale. It uses up any surplus that lasts.
-        """
-        if not self._keeps_reserve:
-            surpluses = [cycle.num_proven - num_slots for cycle in self.cycles][1 - SUPPLY_HISTORY :]
-            return BURST_FACTOR * max(0, min(surpluses, default=0))
-        num_arriving = round(self.batches_per_step * self.num_slots)
-        num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches_per_step >= 1 else 0
-        return max(0, num_arriving - num_slots, num_excess)
 
     @property
     def _total_s(self) -> float:

@@ -18,7 +18,7 @@ class SamplingWindow:
     def __init__(self, recipe: Recipe) -> None:
         learner = recipe.learner
         self._shares_steps = recipe.plans_sharing
-        self._is_limited = learner.surplus > 1 or recipe.plans_sharing
+        self._is_limited = learner.max_surplus > 1 or recipe.plans_sharing
         self._most = learner.max_in_flight * recipe.sampling.group_size
         self._least = min(self._most, learner.groups_per_step * recipe.sampling.group_size)
         self._num_completions = 0.0

@@ -23,7 +23,8 @@ END_S = 0.5  # grace period before a paused node kills a child process; short, t
 HAND_OVER_S = 30.0  # a paused node keeps uploading this long, since it may have the only copy of the newest version
 UNSAVED = "limits_unsaved"
 NOT_NEEDED = PauseReason(
-    "not_needed", "the swarm has enough computers for now, so this one has unloaded the model until it is called"
+    "not_needed",
+    "the swarm has enough computers, or checks other newcomers first; this one has unloaded the model until it is called",
 )
 WHY = {  # status text by reason code; a pause caused by the limits has its own, in `PauseReason.why`
     "draining": "it finishes its work before it stops",

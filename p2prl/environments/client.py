@@ -56,7 +56,7 @@ class EnvironmentClient:
         self._spec = spec
         self._eval_completions = recipe.eval.completions
         # The process may still score a group for a task that was cancelled.
-        self._patience_s = TIMEOUT_S + group_timeout_s(recipe.sampling.max_group_size)
+        self._patience_s = TIMEOUT_S + group_timeout_s(recipe.sampling.group_size)
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
         options = msgspec.json.encode(recipe.model.tokenizer_options).decode()
         args = (recipe.model.source, str(home.models), msgspec.json.encode(spec).decode(), stop, options)

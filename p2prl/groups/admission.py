@@ -21,6 +21,7 @@ from p2prl.engines import WIDE, precision_of
 from p2prl.environments.conversation import ONE_TURN, TurnRules, split_turns, turn_lengths
 from p2prl.environments.messages import ScoringResult
 from p2prl.recipe import Recipe
+from p2prl.recipe.outdated import has_changed_prompts
 from p2prl.records import COMPLETION_BYTES, PROMPT_BYTES, TOKEN_BYTES, Completion, Group, Sampling, Verdict, Version
 from p2prl.runtime.codec import limit_of
 
@@ -36,7 +37,8 @@ REASONS: dict[str, str] = {
     "wrong_tokenizer": "Its tokenizer or chat template is not the recipe's.",
     "wrong_sampling": "It was sampled with different parameters than the recipe's.",
     "wrong_precision": "It was sampled in a precision that the recipe does not take.",
-    "wrong_size": "It has more or fewer completions than the recipe, or the version that it began under, asks for.",
+    "wrong_size": "It has more or fewer completions than the recipe asks for.",
+    "old_release": "Its worker samples prompts by difficulty, which has been retired. It must update p2prl.",
     "bad_clock": "The time at which it was made is not a finite number.",
     "bad_lottery": "Its prompt is not the one that the lottery gives for its worker, version and counter.",
     "bad_segments": "Its version segments do not cover its tokens, or do not begin with its first version.",
@@ -81,11 +83,7 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     turns: TurnRules = ONE_TURN
     precisions: tuple[str, ...] = (*WIDE, "int8")
     is_verifiable: bool = False  # workers sample with seeded random numbers, which learners can check in an audit
-    hard_group_size: int = 0  # the group size of hard prompts; 0: the same as for others
-
-    @property
-    def sizes(self) -> set[int]:
-        return {self.group_size, self.hard_group_size or self.group_size}
+    has_changed_prompts: bool = False  # An earlier release assigns other prompts, so that is no proof of cheating.
 
 
 class AdmissionLookups(msgspec.Struct, frozen=True):
@@ -93,8 +91,7 @@ class AdmissionLookups(msgspec.Struct, frozen=True):
 
     `age_of(version)`: age in optimiser steps, None for an unknown version. `seen(id)`: whether the group is here already.
     `group_at(worker, counter)`: id of the worker's group with that counter. `lottery(worker, version, counter)`: index of
-    the prompt that the worker had to complete. `group_size(version, index)`: the number of completions that this prompt must
-    have, None without the version's difficulty table; left out where all groups have one size. In a swarm with
+    the prompt that the worker had to complete. `knows_prompts(version)`: whether that can be told. In a swarm with
     tools, `wrong_receipt(group)` replaces the check of the lottery, since the host draws the prompt.
     """
 
@@ -102,7 +99,7 @@ class AdmissionLookups(msgspec.Struct, frozen=True):
     seen: Callable[[bytes], bool]
     group_at: Callable[[str, int], bytes | None]
     lottery: Callable[[str, Version, int], int]
-    group_size: Callable[[Version, int], int | None] | None = None
+    knows_prompts: Callable[[Version], bool] = lambda version: True
     wrong_receipt: Callable[[Group], str] | None = None
 
 
@@ -126,7 +123,7 @@ def rules_of(
         turns=TurnRules(recipe.environment.max_turns, recipe.environment.max_given_tokens),
         precisions=recipe.sampling.precisions,
         is_verifiable=recipe.sampling.is_verifiable,
-        hard_group_size=recipe.sampling.hard_group_size,
+        has_changed_prompts=has_changed_prompts(recipe),
     )
 
 
@@ -136,7 +133,7 @@ def max_bytes(rules: AdmissionRules) -> int:
     completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * (
         rules.turns.max_turns * rules.sampling.max_new_tokens + num_environment_tokens
     )
-    return min(limit_of(Group), PROMPT_BYTES + max(rules.sizes) * completion_bytes)
+    return min(limit_of(Group), PROMPT_BYTES + rules.group_size * completion_bytes)
 
 
 def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, known: AdmissionLookups) -> str:
@@ -190,8 +187,8 @@ def _wrong_settings(group: Group, signer: str, rules: AdmissionRules) -> str:
         return "wrong_sampling"
     if (precision := precision_of(group.engine)) and precision not in rules.precisions:
         return "wrong_precision"
-    if len(group.trajectories) not in rules.sizes:
-        return "wrong_size"
+    if len(group.trajectories) != rules.group_size:
+        return "old_release" if rules.has_changed_prompts else "wrong_size"
     if not math.isfinite(group.made_at):
         return "bad_clock"
     return "" if _in_vocabulary(group.prompt_ids, rules) and group.prompt_ids else "bad_tokens"
@@ -216,18 +213,15 @@ def _wrong_age(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> 
 
 
 def _wrong_prompt_assignment(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> str:
-    if known.wrong_receipt is not None:
-        is_known = known.group_size is None or known.group_size(group.versions[0], 0) is not None
-        return known.wrong_receipt(group) if is_known else "unknown_version"
-    if group.receipt:
+    if group.receipt and known.wrong_receipt is None:
         return "bad_receipt"
-    size = known.group_size(group.versions[0], group.prompt_index) if known.group_size else rules.group_size
-    if size is None:
+    if not known.knows_prompts(group.versions[0]):
         return "unknown_version"
-    assigned_index = known.lottery(group.worker, group.versions[0], group.counter)
-    if group.prompt_index != assigned_index:
-        return "bad_lottery"
-    return "" if len(group.trajectories) == size else "wrong_size"
+    if known.wrong_receipt is not None:
+        return known.wrong_receipt(group)
+    if group.prompt_index == known.lottery(group.worker, group.versions[0], group.counter):
+        return ""
+    return "old_release" if rules.has_changed_prompts else "bad_lottery"
 
 
 def _wrong_completions(group: Group, rules: AdmissionRules) -> str:

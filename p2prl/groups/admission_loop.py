@@ -18,6 +18,7 @@ from p2prl.environments.messages import ScoringResult
 from p2prl.errors import P2prlError, PeerError, StoreError
 from p2prl.groups import admission
 from p2prl.groups.episodes.records import wrong_receipt
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Group, Verdict, Version
@@ -104,7 +105,7 @@ class AdmissionLoop:
             seen=groups.has_verdict,
             group_at=groups.at_counter,
             lottery=self._lottery,
-            group_size=self._group_size,
+            knows_prompts=self._knows_prompts,
             wrong_receipt=self._wrong_receipt if context.recipe.has_tools else None,
         )
         self.max_bytes = admission.max_bytes(rules)
@@ -115,12 +116,11 @@ class AdmissionLoop:
 
     def _lottery(self, worker: str, version: Version, counter: int) -> int:
         """Return the index of the prompt that is assigned to the worker's group with this counter."""
-        return self._groups.prompts.difficulty(version).prompt_index(worker, version, counter, self._rules.num_prompts)
+        return prompt_index(worker, version, counter, self._rules.num_prompts, self._groups.prompts.row_order(version))
 
-    def _group_size(self, version: Version, index: int) -> int | None:
-        """Return None for a version that may be made up: `age_of` assumes that any very old version was pruned."""
-        is_known = self._versions.tree.find(version) is not None and self._groups.prompts.knows_difficulty(version)
-        return self._groups.prompts.difficulty(version).group_size(index) if is_known else None
+    def _knows_prompts(self, version: Version) -> bool:
+        """Return False for a version that may be made up: `age_of` assumes that any very old version was pruned."""
+        return self._versions.tree.find(version) is not None and self._groups.prompts.knows_prompts(version)
 
     def _wrong_receipt(self, group: Group) -> str:
         context = self._context

@@ -11,9 +11,6 @@ give more chances to groups that arrive fresh. Groups that a step has passed ove
   lifted when no other worker has had groups for `longest_wait_s`.
 * That quarter goes first to the keys whose probation has come furthest, since a crowd that took turns would stay new for
   hours. Such a key soon leaves it, and keys without a checked group take turns in the slots that remain.
-
-With `max_zero_advantage`, groups whose rewards are all equal don't count towards the batch size. Those that the order puts
-among the selected groups are added on top, so a step still sees what fraction of all groups is solved.
 """
 
 import itertools
@@ -38,7 +35,7 @@ class Entry(msgspec.Struct, frozen=True):
     worker: str
     age: int | None
     waiting_since: float
-    has_advantage: bool = True  # its completions have different rewards
+    has_advantage: bool = True  # Its completions have different rewards. Only screening reads this.
     is_new: bool = False  # few groups of its worker were checked so far
     queued: int = 0  # a new worker's position in the queue of new workers
     num_checked: int = 0  # a new worker's groups that were audited and trained on
@@ -54,7 +51,6 @@ class SelectionRules(msgspec.Struct, frozen=True):
     groups_per_step: int
     longest_wait_s: float
     max_age: int
-    max_zero_advantage: int = 0  # extra groups with equal rewards; 0: such groups count towards `groups_per_step`
     num_awaited: int = 0  # while proven workers have delivered fewer groups, each of these may take `longest_wait_s`
     leader: str | None = None  # This worker may fill any share of a batch.
 
@@ -69,26 +65,16 @@ class Choice(msgspec.Struct, frozen=True):
 
 def rules_of(recipe: Recipe) -> SelectionRules:
     learner = recipe.learner
-    max_zero_advantage = learner.max_groups - learner.max_batch
     return SelectionRules(
         groups_per_step=learner.groups_per_step,
         longest_wait_s=learner.longest_wait_s,
         max_age=learner.max_age,
-        max_zero_advantage=max_zero_advantage,
         num_awaited=min(learner.groups_per_step, learner.max_in_flight),
     )
 
 
-def num_slots(has_advantage: Sequence[bool], recipe: Recipe) -> int:
-    """Return how many batch slots some groups fill, given which of them have non-zero advantages."""
-    learner = recipe.learner
-    if not learner.fill_step:  # with `fill_step`, groups whose rewards are all equal come on top of the batch
-        return len(has_advantage)
-    return max(sum(has_advantage), len(has_advantage) * learner.groups_per_step // learner.max_groups)
-
-
 def num_left_to(leader: str, slots: Mapping[str, int], batch_size: int) -> int:
-    """Return how many slots of a batch the leader must fill, given the `slots` that each source's waiting groups fill.
+    """Return how many slots of a batch the leader must fill, given the number of each source's waiting groups.
 
     A source is a proven worker, or NEW for all new workers together.
     Groups beyond a worker's share don't count. Neither do those of new workers, whose share needs the others' groups.
@@ -100,7 +86,7 @@ def num_left_to(leader: str, slots: Mapping[str, int], batch_size: int) -> int:
 def num_usable(entries: Iterable[Entry], rules: SelectionRules) -> tuple[int, int]:
     """Return how many groups could fill a batch slot: (those of proven workers, those of new workers)."""
     usable = (entry for entry in entries if entry.age is not None and entry.age <= rules.max_age)
-    counts = Counter(entry.is_new for entry in usable if entry.has_advantage or not rules.max_zero_advantage)
+    counts = Counter(entry.is_new for entry in usable)
     return counts[False], counts[True]
 
 
@@ -118,8 +104,7 @@ def choose(
     if not usable:
         return Choice((), dropped, rules.longest_wait_s)
     usable = in_order(usable, secret)
-    counted = [entry for entry in usable if entry.has_advantage or not rules.max_zero_advantage]
-    batch = _fair(_new_first(counted), rules.groups_per_step, rules.leader)
+    batch = _fair(_new_first(usable), rules.groups_per_step, rules.leader)
     waited_s = now - max(since, min(entry.waiting_since for entry in usable))
     is_full = len(batch) >= rules.groups_per_step and not all(entry.is_new for entry in batch)
     # More time fills a batch that lacks groups, but not one that a worker's share or a newcomer's quota limits.
@@ -127,16 +112,6 @@ def choose(
     patience_s = rules.longest_wait_s * (rules.num_awaited if is_filling else 1)
     if not is_full and waited_s < patience_s:
         return Choice((), dropped, min(rules.longest_wait_s, patience_s - waited_s))
-    if len(counted) < len(usable):
-        until = usable.index(batch[-1]) if len(batch) < len(counted) else len(usable)
-        zero_advantage = [entry for entry in usable[:until] if not entry.has_advantage]
-        batch += _fair(zero_advantage, rules.max_zero_advantage, rules.leader)
-        # Apply the new workers' cap again, to the enlarged batch.
-        if num_proven := sum(not entry.is_new for entry in batch):
-            new_counter = itertools.count()
-            batch = [
-                entry for entry in batch if not entry.is_new or next(new_counter) < num_proven // (NEWCOMER_ONE_IN - 1)
-            ]
     return Choice(tuple(entry.id for entry in batch), dropped, 0.0)
 
 

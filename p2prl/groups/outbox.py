@@ -4,11 +4,12 @@ The groups themselves are in the buffer (`store.py`), since this node may come t
 ledger, which never calls it back.
 """
 
+import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from p2prl.core.context import NodeContext
-from p2prl.errors import BadRecord
+from p2prl.errors import BadRecord, P2prlError
 from p2prl.groups.outcomes import PASSED_OVER, QUEUE_S, SCREENED_OUT, UNDONE, Outcomes
 from p2prl.groups.table import GroupTable, StoredGroup
 from p2prl.records import Group, Hash, Version
@@ -41,6 +42,8 @@ class Outbox:
         self.is_new_worker = bool(context.rosters.founder) and not context.can_learn
         # Whether to generate, which a volunteer of a public swarm asks the leader. It is None until the first answer.
         self.is_on_duty: bool | None = None if self.is_new_worker else True
+        if self.is_new_worker and table.was_released(context.rosters.founder):
+            self.is_on_duty = False  # After a restart and in a successor, it loads no model before it is called.
         self.is_called = False  # The leader awaits this node's groups, however low the quota of new workers is.
         self.called_at_step = 0  # A node that is called back fetches this version before it generates.
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
@@ -63,6 +66,9 @@ class Outbox:
     def set_duty(self, is_on_duty: bool, *, is_called: bool, step: int) -> None:
         """`step` is the leader's newest version, which a rollback may have lowered since the call."""
         self.called_at_step = step if self.is_on_duty is False else min(self.called_at_step, step)
+        if is_on_duty != self.is_on_duty:
+            with contextlib.suppress(P2prlError):  # If the disk fails, a restart only loads the model in vain.
+                self._table.save_released(self._context.rosters.founder, not is_on_duty)
         self.is_on_duty = is_on_duty
         self.is_called = is_called
 

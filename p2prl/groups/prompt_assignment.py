@@ -6,35 +6,28 @@ Held-out indices (`HELD_OUT_FROM` and up) are never sampled: they are for evalua
 """
 
 import struct
-from collections.abc import Callable
 
 import msgspec
 from blake3 import blake3
 
 from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.groups.row_order import RowOrder
 from p2prl.records import Group, Version
 
 NUMBER_BYTES = 4
-MAX_TICKETS = 8
 _RULE = b"p2prl lottery 1\0"  # this and the next are domain separators of the hashes
 _SAMPLING = b"p2prl draws 1\0"
 _NUMBERS = struct.Struct("<QQQ")
 
 
 def prompt_index(
-    worker: str, version: Version, counter: int, num_prompts: int | None = None,
-    tickets: Callable[[int], int] = lambda index: MAX_TICKETS,
-) -> int:  # fmt: skip
-    """Return the index of the prompt, below `num_prompts` (None: any training index).
-
-    A prompt's probability is proportional to its weight `tickets(index)`, from 1 to MAX_TICKETS, by rejection sampling.
-    """
+    worker: str, version: Version, counter: int, num_prompts: int | None = None, order: RowOrder | None = None
+) -> int:
+    """Return the index of the prompt, below `num_prompts` (None: any training index). `order` is that of `version`."""
+    if order is not None:
+        return order.row(worker, counter)
     digest = _digest(_RULE, worker, version, counter)
-    while True:
-        index = int.from_bytes(digest[:16], "little") % min(num_prompts or HELD_OUT_FROM, HELD_OUT_FROM)
-        if digest[16] % MAX_TICKETS < tickets(index):
-            return index
-        digest = blake3(digest).digest()
+    return int.from_bytes(digest[:16], "little") % min(num_prompts or HELD_OUT_FROM, HELD_OUT_FROM)
 
 
 class Numbers(msgspec.Struct, frozen=True):

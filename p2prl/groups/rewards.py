@@ -1,6 +1,6 @@
 """Attach the rewards of a recipe's custom reward code to groups, and normalise them for a training step. Pure.
 
-Such rewards have any scale, while the step-size rules (`min_spread`, `solved`, `kl_base`, difficulty) assume 0 to 1. So
+Such rewards have any scale, while the step-size rules (`min_spread`, `solved`, `kl_base`) assume 0 to 1. So
 each step has a range, which the trainer maps to [0, 1]: the lowest and highest reward so far, decayed towards those of
 recent steps. Training is then invariant to scaling or shifting all rewards.
 

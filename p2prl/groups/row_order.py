@@ -21,20 +21,15 @@ import numpy
 from blake3 import blake3
 
 from p2prl.recipe import Recipe
-from p2prl.records import MAX_DIFFICULTY_BYTES, Group
+from p2prl.records import MAX_ROW_TABLE_BYTES, Group
 
 _HEADER = struct.Struct("<QQB")  # the pass's number, its first version, and its count of repeats
-MAX_SLOTS = 8 * (MAX_DIFFICULTY_BYTES - _HEADER.size)
+MAX_SLOTS = 8 * (MAX_ROW_TABLE_BYTES - _HEADER.size)
 STEPS_PER_BLOCK = 256  # so that few groups in flight have the same row
 # One counter in so many keeps its row even if that was visited. Otherwise no group would arrive once all open rows are
 # too long for the model.
 UNCONDITIONAL_ONE_IN = 16
 MAX_REPEATS = 8  # a pass ends when its latest groups had so many more visited rows than open ones
-
-
-def has_row_order(recipe: Recipe, num_rows: int | None) -> bool:
-    """Whether prompts follow a `RowOrder`. Sampling by difficulty repeats rows on purpose."""
-    return (num_rows or 0) > 1 and not recipe.sampling.by_difficulty
 
 
 class RowOrder:

@@ -367,7 +367,7 @@ class Groups:
         """Delete bodies that are no longer needed."""
         learner = self._context.recipe.learner
         older_than = self._context.unix() - KEEP_BODIES_S
-        num_young = 2 * (learner.max_age + 1) * learner.max_groups
+        num_young = 2 * (learner.max_age + 1) * learner.max_batch
         max_bytes = min(MAX_BODIES_BYTES, max(MIN_BODIES_BYTES, self._context.config.storage.cache // 10))
         await asyncio.to_thread(self._table.prune, max_bytes, older_than, num_young)
 

@@ -16,7 +16,6 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from p2prl.allocation.screening import reward_variance
 from p2prl.records import Group, GroupHeader, Rewards, Version
 from p2prl.runtime.database import Database
 from p2prl.versions.chain.manifest import id_range, is_short, short_id
@@ -44,10 +43,10 @@ _SAMPLED = f"""
     ) WHERE number <= {MAX_SAMPLED} AND total <= {MAX_SAMPLE_BYTES}
 """
 _STATE = "CASE WHEN trained THEN 'trained' ELSE state END"
-# The column `teaches` is `has_advantage`.
+# The column `teaches` is `has_advantage`, and `reward_variance` is no longer used.
 _COLUMNS = (
     f"id, maker, counter, term, step, hash, own, {_STATE}, reason, reward_mean, num_answers, made_at, content_bytes, "
-    "updated_at, teaches, EXISTS (SELECT 1 FROM rewards WHERE rewards.id = groups.id), reward_variance"
+    "updated_at, teaches, EXISTS (SELECT 1 FROM rewards WHERE rewards.id = groups.id)"
 )
 
 
@@ -68,7 +67,6 @@ class StoredGroup(msgspec.Struct, frozen=True):
     updated_at: float  # when the group was saved, validated, dropped or trained on
     has_advantage: bool  # its completions have different rewards
     has_rewards: bool = False  # from the leader, in a swarm with reward code
-    reward_variance: float = 0.0
 
     @property
     def header(self) -> GroupHeader:
@@ -96,7 +94,7 @@ class GroupTable:
             values = (
                 header.id, group.worker, group.counter, version.term, version.step, version.hash, own, state, "",
                 header.reward_mean, header.num_answers, group.made_at, now, len(signed), trained, signed, self._swarm,
-                group.has_advantage, reward_variance([trajectory.reward for trajectory in group.trajectories]),
+                group.has_advantage, 0.0,
             )  # fmt: skip
             placeholders = ", ".join("?" * len(values))
             is_added = self._db.run(f"INSERT OR IGNORE INTO groups VALUES ({placeholders}) RETURNING 1", values)
@@ -107,16 +105,15 @@ class GroupTable:
         """Save the rewards of a group that is here. It keeps its place in the order of waiting groups."""
         mean = sum(record.totals) / len(record.totals)
         has_advantage = len(set(record.totals)) > 1
-        variance = reward_variance(record.totals)
         with self._db.transaction():
             self._db.run("INSERT OR REPLACE INTO rewards VALUES (?, ?)", (record.group_id, signed))
             self._db.run(
-                "UPDATE groups SET reward_mean = ?, teaches = ?, reward_variance = ? WHERE id = ?",
-                (mean, has_advantage, variance, record.group_id),
+                "UPDATE groups SET reward_mean = ?, teaches = ? WHERE id = ?",
+                (mean, has_advantage, record.group_id),
             )
         if (row := self._unused.get(record.group_id)) is not None:
             self._unused[row.id] = msgspec.structs.replace(
-                row, reward_mean=mean, has_advantage=has_advantage, has_rewards=True, reward_variance=variance
+                row, reward_mean=mean, has_advantage=has_advantage, has_rewards=True
             )
 
     def delete_rewards(self, group_id: bytes) -> None:
@@ -232,9 +229,8 @@ class GroupTable:
                 *columns,
                 has_advantage=bool(has_advantage),
                 has_rewards=bool(scored),
-                reward_variance=variance,
             )
-            for group_id, worker, counter, term, step, hash, own, *columns, has_advantage, scored, variance in rows
+            for group_id, worker, counter, term, step, hash, own, *columns, has_advantage, scored in rows
         ]
 
     def prune(self, max_bytes: int, older_than: float, num_young: int = 0) -> int:
@@ -276,6 +272,14 @@ class GroupTable:
         return count
 
     # -- counters ---------------------------------------------------------------------------------------------------
+
+    def was_released(self, founder: str) -> bool:
+        """Whether this node was last off duty in a swarm of this founder."""
+        return bool(self._db.run("SELECT 1 FROM counters WHERE name = ? AND reserved", (f"released {founder}",)))
+
+    def save_released(self, founder: str, is_released: bool) -> None:
+        with self._db.transaction():
+            self._db.run("INSERT OR REPLACE INTO counters VALUES (?, ?)", (f"released {founder}", is_released))
 
     def next_counters(self, num: int) -> tuple[int, ...]:
         """Return numbers that no group of this node has had. They rise by 1, with gaps after a restart."""

@@ -31,6 +31,7 @@ class DutyRequest(Wire, frozen=True):
     is_on_duty: bool
     is_idle: bool  # It has lately had nothing to generate for most of the time.
     can_generate: bool = True  # Otherwise it asks only for a place in the committee.
+    is_starting: bool = False  # It has not been busy yet, since its call or its start.
 
 
 class Duty(Wire, frozen=True):
@@ -83,6 +84,7 @@ class DutyServer:
             is_on_duty=request.is_on_duty,
             is_idle=request.is_idle,
             is_member=self._leadership.is_in_committee(peer),
+            is_starting=request.is_starting,
         )
         resting_s = min(max(ASK_S, self._shifts.num_known / RESTING_CALLS_PER_S), MAX_ASK_S)
         generates = request.can_generate and self._shifts.ask(peer, volunteer, context.now() + NUM_MISSED * resting_s)

@@ -15,6 +15,7 @@ from statistics import median
 from p2prl.leadership.rank import with_upload
 from p2prl.records import Manifest, PeerInfo
 from p2prl.runtime.bounded import BoundedDict
+from p2prl.step_records import timed_tokens
 
 MIN_GAIN = 1.25  # in the pace of versions, so that a swarm keeps 80 % of its best one
 MIN_CLAIM = 2.0  # times the leader's own announced speed, for a trial
@@ -50,7 +51,7 @@ def _speeds_in_shared_step(manifest: Manifest) -> dict[str, float]:
 
     Unless it is busy with checks, it gets no group only if one would take it longer than a member's whole work unit.
     """
-    parts = manifest.parts
+    parts = [part for part in manifest.parts if part.speed]  # Groups without a gradient show no speed.
     speeds: dict[str, float] = {part.member: part.speed for part in parts}
     if parts and not any(part.checked for part in parts):
         speeds.setdefault(manifest.learner, min(part.speed / part.num_groups for part in parts))
@@ -77,7 +78,9 @@ class Heirs:
         if manifest.learner != self._last_leader and not speeds:  # each turn as leader is measured anew
             self._learner(manifest.learner).speeds.clear()
         self._last_leader = manifest.learner
-        for peer, speed in (speeds or {manifest.learner: metrics.get("tokens", 0.0) / step_s}).items():
+        for peer, speed in (
+            speeds or {manifest.learner: timed_tokens(metrics, metrics.get("tokens", 0.0)) / step_s}
+        ).items():
             if MIN_S < speed < 2**32:
                 self._learner(peer).add_speed(speed)
         if manifest.learner == self._me:

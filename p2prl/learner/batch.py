@@ -117,8 +117,8 @@ class BatchBuilder:
         used = {*pending.step.group_ids, *pending.screened_out}
         return [row for row in rows if row.id not in used]
 
-    async def choose(self) -> batch_selection.Choice:
-        """Choose the groups of the next step, in a thread: thousands may be waiting."""
+    async def choose(self, equal_rewards: EqualRewards) -> tuple[batch_selection.Choice, Selection]:
+        """Return the random batch and the screened one. A thread chooses, since thousands of groups may be waiting."""
         waiting = await self.waiting()
         rules = replace(self._rules, groups_per_step=self._controller.batch_size)
 
@@ -133,8 +133,9 @@ class BatchBuilder:
 
         choice = await asyncio.to_thread(choose)
         queue = self._queue_of(waiting, bool(choice.batch))
-        self._controller.supply.observe(queue, self._context.now())
-        return choice
+        backlog = sum(num for peer, num in self._groups.backlog().items() if not self._is_restricted(peer))
+        candidates = self._candidates(choice.batch, equal_rewards)
+        return choice, self._controller.screen(choice.batch, candidates, queue, self._context.now(), backlog)
 
     def waiting_of_new_keys(self) -> Counter[str]:
         """Count each new key's groups that the last batch could have taken."""
@@ -153,38 +154,26 @@ class BatchBuilder:
             ],
         )
 
-    def screen(
-        self, batch: tuple[Hash, ...], awaits_audit: Callable[[Hash], bool], equal_rewards: EqualRewards
-    ) -> Selection:
-        """Screen the last choice.
-
-        Groups of new keys don't compete, since their completions may be forged. Neither do this node's own: generating a
-        surplus would slow its trainer.
-        """
-        learner = self._context.recipe.learner
-        if learner.max_screening == 1 or not batch:
-            return Selection(batch)
-        valid_ages = range(learner.max_age + 1)
-        counted = (
-            entry
-            for entry in self._entries
-            if entry.age in valid_ages and (entry.has_advantage or not learner.fill_step)
-        )
-        proven = [entry for entry in counted if not entry.is_new]
-        eligible = [entry for entry in proven if entry.worker != self._context.me and not awaits_audit(entry.id)]
-        backlog = sum(num for peer, num in self._groups.backlog().items() if not self._is_restricted(peer))
+    def _candidates(self, batch: tuple[Hash, ...], equal_rewards: EqualRewards) -> list[Candidate]:
+        """Return the groups that compete in screening. Those of new keys don't, since their completions may be forged."""
+        if self._context.recipe.learner.max_surplus == 1:
+            return []
+        valid_ages = range(self._rules.max_age + 1)
+        proven = (entry for entry in self._entries if entry.age in valid_ages and not entry.is_new)
+        eligible = [each for each in proven if not self._audits.is_due(each.id)]
+        if all(each.worker == self._context.me for each in eligible):
+            return []  # A lone leader that screened its own groups would slow its trainer.
         ordered = batch_selection.in_order(eligible, self._secret)
         head = self._versions.manifest(self._versions.head_id)
         reward_range = rewards.nonzero_range(rewards.range_in(head.metrics if head else {}))
         shares = {entry.id: rewards.share_of(entry.reward_mean, reward_range) for entry in self._entries}
-        batch_mean = fmean(shares[group_id] for group_id in batch)
+        batch_mean = fmean([shares[group_id] for group_id in batch] or [0.0])
 
         def has_gradient(entry: batch_selection.Entry) -> bool:
             length = self._groups.mean_lengths.get(entry.id, 0.0)
             return entry.has_advantage or equal_rewards.give_gradient(shares[entry.id], length, batch_mean)
 
-        candidates = [Candidate(entry.id, entry.worker, float(has_gradient(entry))) for entry in ordered]
-        return self._controller.screen(batch, candidates, len(proven), backlog)
+        return [Candidate(entry.id, entry.worker, has_gradient(entry)) for entry in ordered]
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
         """Read the groups of a batch. Other tasks run in between, since a large group takes milliseconds."""

@@ -14,7 +14,6 @@ from p2prl.groups.store import Groups
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group
 
-ENOUGH_SCREENING = 2.0  # Beyond so many groups for each batch slot, further workers gain little.
 NEARLY = 0.7  # The status counts the bound on scoring as reached from this share of it.
 
 
@@ -46,7 +45,7 @@ class LeaderLoad:
         num_learners: int,
         resting: Sequence[Volunteer],
     ) -> int:
-        """Return the code of the bottleneck. Call this once after each step. While volunteers rest, no more are needed."""
+        """Return the code of the bottleneck. Call this once after each step."""
         context = self._context
         learner = context.recipe.learner
         supply = controller.supply
@@ -58,17 +57,20 @@ class LeaderLoad:
         # The groups that this step has used still count as waiting.
         waiting = self._groups.to_train()
         num_waiting = sum(not context.trust.standing(row.worker).is_restricted for row in waiting)
+        # Groups that wait for their rewards count as supply, so they hold the workers back while batches lack gradients.
+        holds_search_back = supply.lacks_gradients and not controller.lacks_searchers and unscored >= 1
         signals = bottleneck.LoadSignals(
             idle_share=supply.idle_share,
             own_share=own_share,
             unscored=unscored,
             unpulled=unpulled,
-            is_scoring_full=supply.affordable * NEARLY <= supply.batches_per_step or SLOW_NOTICE in context.log.notices,
-            can_select_more=not resting
-            and supply.batches_per_step < min(ENOUGH_SCREENING, learner.max_screening)
-            and controller.useful_screening() > 1 + ENOUGH_SCREENING,
-            uses_surplus=learner.max_screening > 1,
-            ready=num_waiting / (len(trained) + num_screened_out) - 1,
+            is_scoring_full=holds_search_back
+            or supply.affordable * NEARLY <= supply.batches_per_step
+            or SLOW_NOTICE in context.log.notices,
+            can_select_more=controller.lacks_searchers,
+            uses_surplus=learner.max_surplus > 1,
+            ready=(num_waiting - len(trained) - num_screened_out) * supply.gradient_share / len(trained),
+            is_capped=supply.is_capped,
             may_share=context.recipe.plans_sharing,
             is_shared=num_learners > 1,
             is_starved=supply.shortage_s > 0,

@@ -1,6 +1,6 @@
 """Trains and publishes versions while this node leads; stands by, or computes gradients for the leader, while it does not.
 
-The lease is the leader's heartbeat, which names the head. Before a step, screening replaces groups that teach little by
+The lease is the leader's heartbeat, which names the head. Before a step, screening replaces groups without a gradient by
 surplus ones, and audits check that groups were really sampled from the policy. A committee of other learners may share the
 gradient's computation.
 
@@ -58,7 +58,15 @@ from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
 from p2prl.runtime.text import quote
 from p2prl.runtime.waiting import wait_for
-from p2prl.step_records import AUTOMATIC_RATE, RESTORED_STEP, DeltaBase, RewardLevels, StepInput, StepReport
+from p2prl.step_records import (
+    AUTOMATIC_RATE,
+    RESTORED_STEP,
+    DeltaBase,
+    RewardLevels,
+    StepInput,
+    StepReport,
+    timed_tokens,
+)
 from p2prl.trainer import protocol
 from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.store import Versions
@@ -66,6 +74,8 @@ from p2prl.versions.sync.weights import WeightsFetcher
 
 PROGRESS_LOG_INTERVAL_S = 60.0
 POLL_S = 0.1
+SEARCH_POLLS = 8
+MAX_SEARCH_POLL_S = 2.0
 SKIPPED_NOTICE = "steps_skipped"
 MIN_S = 1e-3
 SMALL_VERSION_BYTES = 250e6  # Such a version, usually an adapter, is published in about a second.
@@ -163,9 +173,10 @@ class LearnerLoop:
         """Return what this leader lacks of its workers."""
         return Need(
             is_short=bottleneck.lacks_rollouts(self.last) or self._controller.supply.is_overdue(self._context.now()),
-            is_stretched=self._leadership.quota().proven > self._context.recipe.learner.max_quota / 2,
+            is_stretched=self._controller.is_stretched(self._leadership.quota()),
             new_slots=self._controller.batch_size / NEWCOMER_ONE_IN,
             waiting=self._batches.waiting_of_new_keys(),
+            is_new=lambda peer: self._context.trust.standing(peer).is_restricted,
         )
 
     async def _run(self) -> None:
@@ -250,9 +261,7 @@ class LearnerLoop:
 
     async def _step_when_full(self) -> None:
         await self._recovery.examine_without_engine()
-        choice = await self._batches.choose()
-        equal_rewards = self._exploring.narrow(self._trainer.equal_rewards)
-        selection = self._batches.screen(choice.batch, self.audit_queue.is_due, equal_rewards)
+        choice, selection = await self._batches.choose(self._exploring.narrow(self._trainer.equal_rewards))
         chosen = self._audits.in_step = selection.batch
         rows = (await self._batches.waiting()).rows if chosen and self._suspects.is_searching else []
         waiting = [row.id for row in rows if row.id not in choice.dropped]
@@ -281,6 +290,9 @@ class LearnerLoop:
         quota = self._leadership.quota()
         if (changed := self._controller.after_wait(quota, choice.wait_s, self._context.now())) != quota:
             self._leadership.allow(changed)
+        if choice.batch:  # Hundreds of groups may arrive during a search, so they don't each wake it.
+            await asyncio.sleep(min(max(self._controller.search_s / SEARCH_POLLS, MIN_S), MAX_SEARCH_POLL_S))
+            return
         self._groups.ready.clear()
         with contextlib.suppress(TimeoutError):
             await wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
@@ -371,8 +383,6 @@ class LearnerLoop:
             on_policy_ess=0.0,  # The trainer measures it.
             fresh=tuple(filter(self._oversized.should_fit, fresh)),
             fresh_ess=fresh_ess,
-            # These are the prompts' relative sampling probabilities.
-            chances=self._groups.prompts.chances(ids, groups),
             reward_range=reward_range,
             mean_reward=0.0 if is_held_back else rewards.mean_share(first_drawn.values(), reward_range),
             automatic_rate=parent.metrics.get(AUTOMATIC_RATE, 0.0) if parent else recipe.parent.learning_rate,
@@ -591,8 +601,11 @@ class LearnerLoop:
         ages = [group_ages[0] for group_ages in step.ages]
         self._finish_metrics(report, step, unscreened, was_screened=bool(selection.displaced))
         context.measures.trained(report, ages, context.unix())
-        if not receipts:  # Only a lone step shows this node's own speed.
-            context.measures.learned(report.num_tokens, report.wall_s)
+        if not receipts and (num_timed := timed_tokens(report.metrics, report.num_tokens)):
+            context.measures.learned(round(num_timed), report.wall_s)  # Only a lone step shows this node's own speed.
+        group_tokens = report.num_tokens / len(step.groups)
+        speed = context.measures.best_rollout_speed or context.measures.learn_speed or math.inf
+        self._controller.record_generation_time(context.recipe.learner.groups_per_step * group_tokens / speed)
         self._update_quota(selection, ages)
         num_learners = len({context.me, *(receipt.member for receipt in receipts)})
         code = self._load.find_bottleneck(
@@ -601,7 +614,10 @@ class LearnerLoop:
         report.metrics[bottleneck.METRIC] = code
         report.metrics.update(self._leadership.quota().in_metrics())
         scaled = [rewards.normalised(group, step.reward_range) for group in unscreened]
-        return MadeStep(step, report, trained, scaled, receipts, screened_out, self._alone_ms(report))
+        alone_ms = self._alone_ms(
+            report, group_tokens * (len(step.groups) + len(screened_out) * bool(selection.num_found))
+        )
+        return MadeStep(step, report, trained, scaled, receipts, screened_out, alone_ms)
 
     def _finish_metrics(
         self, report: StepReport, step: StepInput, unscreened: list[Group], *, was_screened: bool
@@ -611,8 +627,7 @@ class LearnerLoop:
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._batches.last_step_at) if math.isfinite(self._batches.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s)
-        has_surplus = context.recipe.learner.surplus > 1
-        report.metrics.update(rollout_metrics(step, unscreened, has_surplus=has_surplus, was_screened=was_screened))
+        report.metrics.update(rollout_metrics(step, unscreened, was_screened=was_screened))
         report.metrics.update(split_staleness(step.groups, step.ages, self._batches.waits(step.group_ids)))
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
 
@@ -623,11 +638,11 @@ class LearnerLoop:
         controller.supply.end_cycle(self._load.take_scoring_s(), now)
         leadership.allow(controller.after_step(leadership.quota(), selection, ages, leadership.num_members, now))
 
-    def _alone_ms(self, report: StepReport) -> int:
-        """Estimate this machine's time to generate a step's completions and then train on them; 0 if it is not known."""
+    def _alone_ms(self, report: StepReport, generated_tokens: float) -> int:
+        """Estimate this machine's time to find a step's groups and then train on them; 0 if it is not known."""
         speed = self._context.measures.best_rollout_speed
         step_s = report.wall_s if self._shared is None else self._shared.alone_s
-        return round(1000 * (report.num_tokens / speed + step_s)) if speed else 0
+        return round(1000 * (generated_tokens / speed + step_s)) if speed else 0
 
     def _log_progress(self) -> None:
         context = self._context

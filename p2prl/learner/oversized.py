@@ -38,6 +38,16 @@ def length_of(group: Group) -> int:
     return len(group.prompt_ids) + max(len(each.completion.token_ids) for each in group.trajectories)
 
 
+def _with_gradient(group: Group) -> Group:
+    """Equal rewards would spare the group its pass, although an audit needs one."""
+    first, *others = group.trajectories
+    return (
+        group
+        if group.has_advantage
+        else replace(group, trajectories=(replace(first, reward=first.reward + 1), *others))
+    )
+
+
 def _stub_of(group: Group) -> Group:
     """Return the group with one token of its prompt, and one of each completion."""
     trajectories = []
@@ -49,7 +59,7 @@ def _stub_of(group: Group) -> Group:
 
 
 class _Longest:
-    """The longest sequences that have fitted. Groups with equal rewards count apart, since they may need no backward pass."""
+    """The longest sequences that have fitted. Groups with equal rewards count apart, since only an audit may pass them."""
 
     def __init__(self, length: float = 0) -> None:
         self.with_gradient = length
@@ -92,11 +102,11 @@ class OversizedGroups:
         for group_id, group in sorted(batch.items(), key=lambda item: -length_of(item[1])):
             if self.should_fit(group):
                 continue
-            stub = _stub_of(group)
+            stub = _stub_of(_with_gradient(group))
             if not self.should_fit(stub):  # Otherwise a shortage could end just after the group has failed.
                 await attempt({group_id: stub})
             try:
-                if isinstance(await attempt({group_id: group}), protocol.Added):
+                if isinstance(await attempt({group_id: _with_gradient(group)}), protocol.Added):
                     self._fitting.add(group)
             except OutOfMemory:
                 await attempt({group_id: stub})

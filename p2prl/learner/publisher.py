@@ -33,7 +33,7 @@ from p2prl.versions.sync.weights import WeightsFetcher
 class MadeStep(NamedTuple):
     """A step that the trainer has made. `report.path` is its snapshot, and `report.contents` is still empty.
 
-    `unscreened` is the batch before screening, with normalised rewards, from which the prompts' difficulty is estimated.
+    `unscreened` is the batch before screening, whose rows count as visited.
     """
 
     step: StepInput

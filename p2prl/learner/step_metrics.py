@@ -31,10 +31,8 @@ def _varying(groups: Sequence[Group]) -> dict[str, float]:
     return {VARYING_FUNCTIONS: float(sum(1 << number for number in numbers))}
 
 
-def rollout_metrics(
-    step: StepInput, sample: Sequence[Group], *, has_surplus: bool, was_screened: bool
-) -> dict[str, float]:
-    """Return the staleness of what was trained on, and the lengths and sizes of `sample`."""
+def rollout_metrics(step: StepInput, sample: Sequence[Group], *, was_screened: bool) -> dict[str, float]:
+    """Return the staleness of what was trained on, and the lengths of `sample`."""
     endings = [trajectory.completion.finish_reason for group in sample for trajectory in group.trajectories]
     age_p50, age_p95 = batch_selection.age_quantiles(step.groups, step.ages, (0.5, 0.95))
     metrics = {
@@ -46,6 +44,4 @@ def rollout_metrics(
     if was_screened:
         segments = (part for group in sample for each in group.trajectories for part in each.completion.segments)
         metrics["completion_length"] = sum(part.num_tokens for part in segments if part.drawn) / len(endings)
-    if has_surplus:
-        metrics["pool_size"] = fmean(len(group.trajectories) for group in sample)
     return metrics

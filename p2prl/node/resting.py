@@ -38,6 +38,7 @@ class Resting:
             maxlen=NUM_JUDGED
         )  # Each has a time, and the idle time until then.
         self._released: tuple[float, int] | None = None  # when, and the swarm's step then
+        self._tokens_at_rest = 0  # The rollout loop had sampled so many when this node was last off duty.
 
     async def run(self) -> None:
         context = self._context
@@ -47,7 +48,7 @@ class Resting:
         while True:
             leader = leadership.leader
             if context.rosters.may_learn(context.me):
-                if asked or self._stores.groups.outbox.is_on_duty is None:  # The roster has just named this node.
+                if asked or not self._stores.groups.outbox.is_on_duty:  # The roster has just named this node.
                     self._follow(UNDECIDED)
                 asked = ""
             elif leader and context.pause.is_available and (leader != asked or context.now() >= ask_at):
@@ -59,10 +60,13 @@ class Resting:
         """Ask the leader, act on its answer, and return the seconds until the next call."""
         context = self._context
         outbox = self._stores.groups.outbox
+        is_idle = self._is_mostly_idle()
+        is_judged = len(self._idle_marks) == NUM_JUDGED or self._rollout is None
         request = DutyRequest(
             is_on_duty=outbox.is_on_duty is not False,
-            is_idle=self._is_idle(),
+            is_idle=is_idle and is_judged,
             can_generate=context.generates and not context.pause.disk_full,
+            is_starting=self._num_tokens == self._tokens_at_rest or (is_idle and not is_judged),
         )
         try:
             answer = codec.decode(await context.transport.call(leader, duty.METHOD, codec.encode(request)), Duty)
@@ -75,7 +79,11 @@ class Resting:
         await self._visit((*answer.neighbours, *[leader] * (answer.helpers > context.helpers.number)))
         return max(answer.ask_in_s, duty.ASK_S)
 
-    def _is_idle(self) -> bool:
+    @property
+    def _num_tokens(self) -> int:
+        return self._rollout.num_tokens if self._rollout else 0
+
+    def _is_mostly_idle(self) -> bool:
         if self._rollout is None:
             return True
         marks = self._idle_marks
@@ -83,7 +91,7 @@ class Resting:
             marks.clear()
         marks.append((self._context.now(), self._rollout.idle_s))
         (began_at, before_s), (now, idle_s) = marks[0], marks[-1]
-        return len(marks) == NUM_JUDGED and idle_s - before_s > IDLE_SHARE * (now - began_at)
+        return idle_s - before_s > IDLE_SHARE * (now - began_at)
 
     def _follow(self, answer: Duty) -> None:
         stores = self._stores
@@ -94,6 +102,7 @@ class Resting:
             self._released = None
         else:
             self._released = self._released or (self._context.now(), stores.leadership.newest.step)
+        self._tokens_at_rest = self._tokens_at_rest if generates else self._num_tokens
         self._context.pause.rest(self._has_finished())
 
     def _has_finished(self) -> bool:

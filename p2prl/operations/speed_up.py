@@ -3,6 +3,8 @@
 import math
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from p2prl.allocation import bottleneck, gradients
 from p2prl.planning.machine import MachinePlan
 from p2prl.recipe import Recipe
@@ -17,10 +19,11 @@ HOP_SHARE = 0.6  # of a delta's upload, that each doubling of the members adds; 
 HOP_PIECES = 6  # the most that it adds, fitted likewise
 CODING_S = 25e-9  # for each byte of a partial gradient, to encode it or to add it
 CPU_LOAD_S = 12e-9  # for each parameter, in which one thread loads a version; distilgpt2 took 7 to 17 ns
+GRADIENT_SHARES = (0.25, 0.05)  # of the groups, late in an easy task and early in a hard one
 
 
 class SpeedUp(NamedTuple):
-    """`factor` compares the groups that are trained on in a given time, and `step_factor` the steps.
+    """`factor` compares the groups with a gradient in a given time, if all have one, and `step_factor` the steps.
 
     The time to a reward gains the latter if larger batches save no steps, and at best the former.
     """
@@ -35,6 +38,8 @@ class SpeedUp(NamedTuple):
     joining_s: float = 0.0  # until friends have the model and help
     run_s: tuple[float, float] | None = None  # of a run with an end: alone, and with the workers
     unshared_factor: float = 1.0  # if the workers only generate
+    # Each pair is a share of groups that have a gradient, and the factor there if the workers only generate.
+    by_gradient_share: tuple[tuple[float, float], ...] = ()
 
 
 def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float = UP_MBIT) -> SpeedUp:
@@ -51,6 +56,7 @@ def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float 
         step_factor=plan.alone_s / best.version_s,
         joining_s=joining_s,
         unshared_factor=unshared.factor,
+        by_gradient_share=tuple((share, _with_search(recipe, plan, num_workers, share)) for share in GRADIENT_SHARES),
         run_s=(alone_s, together_s) if alone_s > 0 else None,
     )
 
@@ -82,6 +88,18 @@ def _with_workers(recipe: Recipe, plan: MachinePlan, num_workers: int) -> SpeedU
         bottleneck="generation" if version_s > step_s else "training",
         num_groups=recipe.learner.groups_per_step,
     )
+
+
+def _with_search(recipe: Recipe, plan: MachinePlan, num_workers: int, share: float) -> float:
+    """Return the factor where only this share of the groups has a gradient, and the others cost the learner nothing."""
+    fixed_s = plan.turn_s + plan.optimiser_s
+
+    def examining(num_batches: float) -> MachinePlan:
+        gradients_s = (plan.learn_s - fixed_s) * share * num_batches
+        return replace(plan, draw_s=plan.draw_s * num_batches, learn_s=fixed_s + gradients_s)
+
+    surplus = min(1 / share, recipe.learner.max_surplus)
+    return surplus * examining(1).alone_s / _with_workers(recipe, examining(surplus), num_workers).version_s
 
 
 def _with_members(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float) -> SpeedUp | None:

@@ -324,4 +324,4 @@ def with_sampling(recipe: Recipe, **changes: int) -> Recipe:
 
 
 def greedy(recipe: Recipe) -> Recipe:
-    return with_sampling(recipe, top_k=1, group_size=1, hard_group_size=0)
+    return with_sampling(recipe, top_k=1, group_size=1)

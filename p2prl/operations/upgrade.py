@@ -16,6 +16,7 @@ from p2prl.operations.settings import dotted
 from p2prl.recipe import REVISION, Recipe
 from p2prl.recipe.outdated import RETIRED_KEYS, RETIRED_OBJECTIVES, rounds_to_nearest, why_outdated
 from p2prl.recipe.presets import TOOL_REVISION
+from p2prl.recipe.sections import AUTO, USUAL_SURPLUS
 from p2prl.runtime.paths import Home
 
 FIRST_TO_FOLLOW = (
@@ -41,6 +42,8 @@ def upgrade(home: Home, run: Run, reporter: Reporter, *, keeps_task: bool = True
             set_values(document, {"tools.revision": TOOL_REVISION})
         if objective := RETIRED_OBJECTIVES.get(recipe.objective.name):
             set_values(document, {"objective.name": objective})
+        if recipe.learner.surplus != AUTO and recipe.learner.surplus > USUAL_SURPLUS:  # More used to count as that.
+            set_values(document, {"learner.surplus": USUAL_SURPLUS})
         _skip_thoughts(document)
         convert_raw_data(home, document, recipe, reporter, keeps_task=keeps_task)
     return document

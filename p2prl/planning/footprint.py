@@ -261,7 +261,7 @@ def usual_plan(recipe: Recipe, shape: Shape) -> MachinePlan:
 def _own_groups(recipe: Recipe, pace: Pace) -> float:
     """Return the groups that one more worker makes for each version."""
     # Screening takes more groups only where there are enough workers to make them.
-    wanted = recipe.learner.groups_per_step * min(1.0, recipe.learner.max_screening / (pace.num_nodes + 1))
+    wanted = recipe.learner.groups_per_step * min(1.0, recipe.learner.max_surplus / (pace.num_nodes + 1))
     return min(wanted, pace.version_groups / pace.num_nodes) if pace.version_groups else wanted
 
 

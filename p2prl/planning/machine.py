@@ -270,7 +270,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     image = image_cost(recipe.model.images)
     wish = msgspec.structs.replace(
         wish or Wish(),
-        group_size=recipe.sampling.max_group_size,
+        group_size=recipe.sampling.group_size,
         max_new_tokens=recipe.max_completion_tokens,
         dictated=recipe.sampling.is_verifiable,
         precisions=recipe.sampling.precisions,

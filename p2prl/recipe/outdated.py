@@ -22,7 +22,12 @@ RETIRED_KEYS: dict[str, Any] = {"wire": 1, "weights": {"codec": "anchor"}}  # Th
 UNUSED_KEYS = {
     "learner.max_step_kl": "the automatic rate has replaced it",
     "eval.average": "averaged weights score no better at a suitable rate",
+    **dict.fromkeys(
+        ("learner.screening", "learner.fill_step", "sampling.by_difficulty", "sampling.hard_group_size"),
+        "learner.surplus lets workers search for the groups that have a gradient",
+    ),
 }
+MAX_FILLED = 8  # With `fill_step`, a version had up to this many times `groups_per_step` groups.
 RETIRED_OBJECTIVES = {"gepo_regress": "gepo_token"}  # with what replaces each
 # The ids that `addition`, `smollm2-chain-sum`, `school-maths` and `qwen-five-tasks` had until 0.9.0. Stored requests cover
 # them.
@@ -62,6 +67,17 @@ def why_outdated(recipe: "Recipe") -> str:
 def states_revision(recipe: "Recipe") -> bool:
     """A recipe without that key was written by hand, or before `recipe new` chose how to train."""
     return "revision" in recipe.model_fields_set
+
+
+def max_groups(recipe: "Recipe") -> int:
+    """Return the most groups that one of a run's versions may have."""
+    learner = recipe.learner
+    return max(learner.max_batch, min(MAX_FILLED * learner.groups_per_step, 1024) if learner.fill_step else 0)
+
+
+def has_changed_prompts(recipe: "Recipe") -> bool:
+    """Whether releases before 0.10.0 assign other prompts and group sizes to this recipe's workers."""
+    return recipe.sampling.by_difficulty
 
 
 def rounds_to_nearest(recipe: "Recipe") -> bool:

@@ -36,7 +36,6 @@ HUB_OBJECTIVE: dict[str, Any] = TOKEN_OBJECTIVE | {
 }
 OBJECTIVES = {preset["name"]: preset for preset in (TINY_OBJECTIVE, TOKEN_OBJECTIVE, HUB_OBJECTIVE)}
 MAX_AGE = 256  # maximum staleness: 30 minutes at 10 s a version, plus time queued for a step
-SCREENING = 4  # groups generated per group trained on; most of the gain comes by 4
 COMPUTE = "auto"  # the precision for a real model
 CHECKPOINT_EVERY = 0  # paced by time: a large model's checkpoints every few steps would wear out an SSD
 RELATIVE_GRAD_NORM = 2.0  # above 1, so that the usual norm can rise again

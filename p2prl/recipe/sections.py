@@ -21,6 +21,7 @@ from pydantic import (
     model_validator,
 )
 
+from p2prl.recipe.outdated import MAX_FILLED
 from p2prl.recipe.trl_settings import ADVICE
 from p2prl.recipe.values import Params
 from p2prl.records import (
@@ -38,13 +39,13 @@ from p2prl.runtime.identity import is_peer_id
 from p2prl.runtime.toml_model import Section
 
 MIXTURE = "mixture"
-MAX_FILLED = 8  # with `fill_step`, a step has at most this many times `groups_per_step` groups
 MAX_NEW_TOKENS = 65536
 MAX_WARM_START_EPOCHS = 100
 AUTO = "auto"
 MAX_AUTOMATIC_RATE = 3e-3
 CAUTIOUS_RATES = {"full": 1e-6, "lora": 1e-5}  # from published runs of large models
-SURPLUS_SCREENING = 4  # groups for each batch slot, in a recipe with a `surplus`
+MAX_SURPLUS = 256
+USUAL_SURPLUS = 4  # One worker has up to this many times its usual groups in flight, unless screening needs more.
 IN_FLIGHT = 3  # steps' worth of groups that are usually in flight: in the step, ready for the next one, being sampled
 CONSOLATION = 0.25  # rewards up to this count as partial credit for a wrong completion
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
@@ -316,20 +317,9 @@ class SamplingSection(Section):
     """dictated: verifiable sampling. Each token's random number follows from swarm, worker and group, so that audits find
     typed, copied or cherry-picked completions."""
     by_difficulty: bool = False
-    """Experimental. Sample solved prompts a quarter as often as others, and hard ones twice as often; in a mix, solved and
-    hard members. This has no effect on a single environment that generates its prompts."""
+    """Retired, and without effect."""
     hard_group_size: Annotated[int, Field(ge=0, le=256)] = 0
-    """Experimental. The group size for hard prompts, with `by_difficulty`; 0: `group_size`."""
-
-    @property
-    def max_group_size(self) -> int:
-        return self.hard_group_size or self.group_size
-
-    @model_validator(mode="after")
-    def _hard_groups_are_larger(self) -> "SamplingSection":
-        if self.hard_group_size and (not self.by_difficulty or self.hard_group_size < self.group_size):
-            raise ValueError("hard_group_size needs by_difficulty = true, and must be at least group_size")
-        return self
+    """Retired, and without effect."""
 
     @property
     def is_verifiable(self) -> bool:
@@ -416,19 +406,16 @@ class LearnerSection(Section):
     """The batch size, in groups."""
     batch_growth: Annotated[int, Field(ge=1, le=16)] = 1
     """While a committee shares the steps, the batch grows with its capacity, up to this many times
-    `groups_per_step`. It has no effect with `fill_step`, nor with a `last_version` without `counts_rows`.
+    `groups_per_step`. It has no effect with a `last_version` without `counts_rows`.
     `p2prl recipe new` writes 4 beside a committee, unless you set the batch size."""
     fill_step: bool = False
-    """Experimental. Groups with equal rewards have no gradient. With true they don't count in `groups_per_step`, so that a
-    step waits for others."""
+    """Retired. In a stored recipe without a `surplus`, true stands for one of 8."""
     screening: Annotated[int, Field(ge=1, le=16)] = 1
-    """Workers with time to spare generate up to this many times a batch, and these replace groups without a gradient.
-    1: only a `surplus` screens. `p2prl recipe new` writes 4 for the
-    built-in model."""
-    surplus: Annotated[int, Field(ge=1, le=256)] = 1
-    """Workers with time to spare generate up to this many times a batch, and these replace groups without a gradient. A
-    value above 4 counts as 4, and `screening` overrides it. All
-    completions are scored, so lower it for a judge that costs money. `p2prl recipe new` writes 4 for a real model."""
+    """Retired. In a stored recipe, a value above 1 stands for `surplus`."""
+    surplus: Annotated[int, Field(ge=1, le=MAX_SURPLUS)] | Literal["auto"] = 1
+    """Workers with time to spare generate up to this many times a batch, and these replace groups without a gradient. With
+    "auto", which `p2prl recipe new` writes, only the leader's capacity bounds that. All completions are scored, so give a
+    number for a judge that costs money."""
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one. A batch that proven workers
     are still filling may take this long for each of its groups."""
@@ -436,8 +423,8 @@ class LearnerSection(Section):
     """The highest staleness, in versions. Older tokens are masked. A group with only such tokens is refused; with
     verifiable sampling, a group with any. `p2prl recipe new` writes 256."""
     max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
-    """A worker idles when this many of its groups are in flight, times `screening`, or times up to 4 with a `surplus`.
-    A leader that is alone, or whose recipe has a `surplus`, may always fill a batch."""
+    """A worker idles when this many of its groups are in flight, or a multiple with a `surplus`. A leader that is alone, or
+    whose recipe has a `surplus`, may always fill a batch."""
     learning_rate: Annotated[float, Field(gt=0, lt=1)] | Literal["auto"] = 1e-6
     """The learning rate before the step size factors. With "auto", it follows what the trainer measures. `p2prl recipe new`
     writes that for a real model."""
@@ -500,16 +487,20 @@ class LearnerSection(Section):
     write at most 100 GB a day."""
 
     @property
-    def max_quota(self) -> int:
-        """The highest in-flight quota of a worker whose groups are screened."""
-        if self.surplus == 1:
-            return self.max_in_flight * self.screening
-        return min(self.max_in_flight, IN_FLIGHT * self.groups_per_step) * self.max_screening
-
-    @property
-    def max_screening(self) -> int:
+    def max_surplus(self) -> int:
         """The most groups that compete for one batch slot."""
-        return self.screening if self.screening > 1 else min(self.surplus, SURPLUS_SCREENING)
+        if self.screening > 1:
+            return self.screening
+        if self.fill_step and self.surplus == 1:
+            return MAX_FILLED
+        return MAX_SURPLUS if self.surplus == AUTO else self.surplus
+
+    def max_quota(self, surplus: float = 1.0) -> float:
+        """Return the in-flight quota that holds no worker back, where screening needs this `surplus`."""
+        if self.max_surplus == 1:
+            return self.max_in_flight
+        usual = min(self.max_in_flight, IN_FLIGHT * self.groups_per_step)
+        return usual * min(max(surplus, USUAL_SURPLUS), self.max_surplus)
 
     @property
     def has_automatic_rate(self) -> bool:
@@ -528,13 +519,8 @@ class LearnerSection(Section):
     @property
     def max_batch(self) -> int:
         """The size up to which a shared batch may grow. A run with a fixed number of steps keeps its size."""
-        is_fixed = (self.last_version and not self.counts_rows) or self.fill_step
+        is_fixed = self.last_version and not self.counts_rows
         return self.groups_per_step if is_fixed else min(self.batch_growth * self.groups_per_step, 1024)
-
-    @property
-    def max_groups(self) -> int:
-        """The most groups of one version. With `fill_step`, those without a gradient come on top of the others."""
-        return min(MAX_FILLED * self.groups_per_step, 1024) if self.fill_step else self.max_batch
 
     def is_finished(self, step: int) -> bool:
         """Whether no version follows that of `step`."""
@@ -547,6 +533,14 @@ class LearnerSection(Section):
             return check(value)
         except ValidationError:
             raise ValueError(f'give a number above 0 and below 1, or "{AUTO}"') from None
+
+    @field_validator("surplus", mode="wrap")
+    @classmethod
+    def _is_a_surplus(cls, value: object, check: ValidatorFunctionWrapHandler) -> object:
+        try:
+            return check(value)
+        except ValidationError:
+            raise ValueError(f'give a whole number from 1 to {MAX_SURPLUS}, or "{AUTO}"') from None
 
     @model_validator(mode="after")
     def _founder_or_learners(self) -> "LearnerSection":

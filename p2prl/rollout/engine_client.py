@@ -173,7 +173,7 @@ class EngineClient:
             image_bytes=image.activation_bytes,
             device="cuda" if self.plan.device == "cuda" else "auto",
             dtype=config.dtype,
-            group_size=recipe.sampling.max_group_size,
+            group_size=recipe.sampling.group_size,
             max_new_tokens=recipe.max_completion_tokens,
             max_batch_tokens=self._choice.max_batch_tokens,
             max_bytes=config.memory,

@@ -30,9 +30,9 @@ from p2prl.errors import EngineError
 from p2prl.evaluation.reward_code import score_all
 from p2prl.founder_code.episodes import Episodes, EpisodesLost, Outcome, SampledTurn
 from p2prl.founder_code.totals import as_scoring_result
-from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.prompt_assignment import Numbers, prompt_index, sampling_key
+from p2prl.groups.row_order import RowOrder
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, Version
 from p2prl.rollout.engine import MAX_VERSIONS, Images
@@ -52,7 +52,6 @@ class PromptChoice(msgspec.Struct, frozen=True):
     counter: int
     prompt_index: int
     key: bytes = b""
-    num_completions: int = 0  # With 0, the caller decides the number.
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -86,16 +85,13 @@ def batch_limits(ready: Ready, group_size: int, batch_s: float) -> tuple[int, in
 
 def next_batch(
     worker: str, version: Version, counters: Sequence[int], num_prompts: int | None, swarm: bytes = b"",
-    difficulty: Difficulty | None = None,
+    order: RowOrder | None = None,
 ) -> tuple[PromptChoice, ...]:  # fmt: skip
     """Return the groups to make for these counters; `swarm`: its id, where sampling is verifiable."""
 
     def choice(counter: int) -> PromptChoice:
         key = sampling_key(swarm, worker, version, counter) if swarm else b""
-        if difficulty is None:
-            return PromptChoice(counter, prompt_index(worker, version, counter, num_prompts), key)
-        index = difficulty.prompt_index(worker, version, counter, num_prompts)
-        return PromptChoice(counter, index, key, difficulty.group_size(index))
+        return PromptChoice(counter, prompt_index(worker, version, counter, num_prompts, order), key)
 
     return tuple(map(choice, counters))
 
@@ -280,8 +276,8 @@ class Sampler:
     ) -> AsyncIterator[SampledBatch]:
         """Complete the prompt of each counter, as `choose` names it for the loaded version.
 
-        Prompts that were not begun before another version was loaded are chosen again and come in a further batch, as do
-        groups of another size. Episodes with tools are played here, or at `hosts`, which then draw the prompts. Raises
+        Prompts that were not begun before another version was loaded are chosen again and come in a further batch.
+        Episodes with tools are played here, or at `hosts`, which then draw the prompts. Raises
         P2prlError when the engine or the environment fails.
         """
         version = self._engine.version
@@ -289,18 +285,17 @@ class Sampler:
         with contextlib.closing(OpenEpisodes(self._environment, hosts, self._on_lost)) as episodes:
             while counters:
                 assert version is not None, "load comes before sample"
-                chosen = choose(version, counters)
-                if self._recipe.has_tools and chosen[0].prompt_index < SETS_FROM:
-                    indices = {choice.counter: choice.prompt_index for choice in chosen}
+                choices = choose(version, counters)
+                if self._recipe.has_tools and choices[0].prompt_index < SETS_FROM:
+                    indices = {choice.counter: choice.prompt_index for choice in choices}
                     counters = await episodes.open(indices, num_completions, self._reward_step(version))
                     if not episodes.by_counter:
                         continue
-                    chosen = [
+                    choices = [
                         _as_opened(each, episodes.by_counter[each.counter])
-                        for each in chosen
+                        for each in choices
                         if each.counter in episodes.by_counter
                     ]
-                choices = [choice for choice in chosen if choice.num_completions == chosen[0].num_completions]
                 prompts = await self._prompts(choices, episodes)
                 skipped = {
                     each.counter for each, prompt in zip(choices, prompts, strict=True) if not self._fits(prompt)
@@ -312,8 +307,7 @@ class Sampler:
                 totals = itertools.accumulate(len(prompt.images) for prompt in prompts)
                 prompts = prompts[: sum(total <= self._recipe.model.images.per_message for total in totals)]
                 choices = choices[: len(prompts)]
-                size = choices[0].num_completions or num_completions
-                turns, versions, wall_s = await self._first_turns(choices, prompts, size, version, seeds)
+                turns, versions, wall_s = await self._first_turns(choices, prompts, num_completions, version, seeds)
                 groups = [
                     _begun(choice, prompt, completions, versions, episodes.by_counter.get(choice.counter))
                     for choice, prompt, completions in zip(choices, prompts, turns, strict=True)
@@ -457,8 +451,7 @@ class Sampler:
 
 
 def _as_opened(choice: PromptChoice, episodes: Episodes) -> PromptChoice:
-    transcript = episodes.transcript
-    return msgspec.structs.replace(choice, prompt_index=transcript.prompt.index, num_completions=len(transcript.parts))
+    return msgspec.structs.replace(choice, prompt_index=episodes.transcript.prompt.index)
 
 
 def _begun(

@@ -12,12 +12,20 @@ is new, with a separate quota, until enough of its groups have been trained on; 
 import asyncio
 import contextlib
 import math
-from collections import defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Sequence
 
 from blake3 import blake3
 
-from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit, cap_from_versions, on_probation, when_called
+from p2prl.allocation.quota import (
+    InFlightSlots,
+    Quota,
+    RationCredit,
+    cap_from_versions,
+    leaders_quota,
+    on_probation,
+    when_called,
+)
 from p2prl.allocation.sampling_limits import Grant, Limit, groups_to_begin
 from p2prl.allocation.supply import MIN_S
 from p2prl.allocation.window import SamplingWindow
@@ -30,7 +38,7 @@ from p2prl.errors import EngineError, P2prlError
 from p2prl.evaluation.loops.evaluator import EvaluationJob, Evaluator
 from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.evaluation.results import Score
-from p2prl.groups.batch_selection import NEW, num_left_to, num_slots
+from p2prl.groups.batch_selection import NEW, num_left_to
 from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
@@ -120,6 +128,11 @@ class RolloutLoop:
     async def run(self) -> None:
         """Sample until the node is paused by its user's limits, or the engine has to start anew."""
         ready = self._environment.ready or await self._environment.start()
+        while self._groups.outbox.is_on_duty is False:
+            if self._context.pause.current is not None:
+                return
+            self.waiting = "resting_until_more_groups_are_needed"
+            await asyncio.sleep(IDLE_S)
         async with self._gpu_lock.generate():
             try:
                 await self._engine.start(ready.stop_ids, ready.pad_id)
@@ -166,9 +179,7 @@ class RolloutLoop:
             # A batch started now would use stale weights, and delay the update further.
             await self._wait_for_batches_below(len(self._generating))
             return
-        waiting = [row.has_advantage for row in self._groups.own_waiting()]
-        # Counted in batch slots: with `fill_step`, groups without advantages take up less than one.
-        num_in_flight = num_slots(waiting, recipe) + sum(self._generating.values())
+        num_in_flight = len(self._groups.own_waiting()) + sum(self._generating.values())
         num_groups, limit = self._take_grant(engine_batch, group_size, num_in_flight)
         if num_groups > 0:
             self.waiting = ""
@@ -233,12 +244,12 @@ class RolloutLoop:
     @property
     def _is_ranked(self) -> bool:
         """A leader that only fills in for its workers is in no tier: as the freshest, it would ration all of them."""
-        return not self._leadership.leads or self._context.recipe.learner.surplus == 1
+        return not self._leadership.leads or self._context.recipe.learner.max_surplus == 1
 
     def _awaits_rank(self) -> bool:
         """Whether this worker generates single groups, until the leader has seen how fast it is."""
         quota = self._leadership.quota()
-        has_surplus = bool(quota.rations) and quota.proven < self._context.recipe.learner.max_quota
+        has_surplus = bool(quota.rations) and quota.proven < self._context.recipe.learner.max_quota()
         is_unranked = self._is_ranked and self._leadership.tier is None
         return has_surplus and is_unranked and not self._groups.outbox.is_new_worker
 
@@ -267,12 +278,11 @@ class RolloutLoop:
     def _proven_quota(self, quota: Quota) -> float:
         leadership = self._leadership
         learner = self._context.recipe.learner
-        allowed = min(quota.proven, learner.max_quota)
-        if leadership.leads or not leadership.leader:  # The leader's own groups are not screened.
-            if leadership.leads and quota.leader_rests:
-                return 0.0
-            return max(allowed / learner.max_screening, self._num_to_fill_in())
-        if allowed == learner.max_quota:
+        if leadership.leads or not leadership.leader:
+            rests = leadership.leads and quota.leader_rests
+            return leaders_quota(quota._replace(leader_rests=rests), learner, self._num_to_fill_in())
+        allowed = min(quota.proven, learner.max_quota(math.inf))
+        if allowed >= learner.max_quota():
             # Groups are scarce, and a distant worker needs more of them in flight for the same throughput.
             allowed *= self._groups.outbox.outcomes.stretch(
                 self._last_batch_s if math.isfinite(self._last_batch_s) else 0.0
@@ -289,16 +299,12 @@ class RolloutLoop:
         either limit, each step would wait for `longest_wait_s`.
         """
         recipe = self._context.recipe
-        fills_in = recipe.learner.surplus > 1 or self._leadership.num_members == 1
+        fills_in = recipe.learner.max_surplus > 1 or self._leadership.num_members == 1
         if not (self._leadership.leads and fills_in):
             return 0
-        by_worker = defaultdict[str, list[bool]](list)
-        for row in self._groups.to_train():
-            by_worker[row.worker].append(row.has_advantage)
-        slots = {
-            NEW if self._context.trust.standing(worker).is_restricted else worker: num_slots(has_advantage, recipe)
-            for worker, has_advantage in by_worker.items()
-        }
+        by_worker = Counter(row.worker for row in self._groups.to_train())
+        standing = self._context.trust.standing
+        slots = {NEW if standing(worker).is_restricted else worker: num for worker, num in by_worker.items()}
         batch_size = self._leadership.quota().batch_size or recipe.learner.groups_per_step
         return num_left_to(self._context.me, slots, batch_size)
 
@@ -397,8 +403,8 @@ class RolloutLoop:
         swarm = context.swarm if context.recipe.sampling.is_verifiable else b""
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
-            difficulty = self._groups.prompts.difficulty(version)
-            return group_sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
+            order = self._groups.prompts.row_order(version)
+            return group_sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, order)
 
         async for batch in self._sampler.sample(counters, choose, group_size, seed, self._hosts):
             self._num_skipped_in_a_row = 0

@@ -45,7 +45,7 @@ FIGURES: tuple[Figure, ...] = (
     Figure("eval_average", "Held-out reward", "averaged weights", "Reward of the last versions' mean, until 0.9.0.",
            line="points"),
     Figure("no_signal_fraction", "Groups without signal", "share", "Trained groups whose rewards are all equal.", "%"),
-    Figure("pool_size", "Completions of a prompt", "sampled", "Mean size of the rollout groups.",
+    Figure("pool_size", "Completions of a prompt", "sampled", "Mean size of the rollout groups, until 0.9.0.",
            line="exact"),
     Figure("completion_length", "Completion length", "tokens", "Mean number of generated tokens."),
     Figure("truncated_fraction", "Truncated completions", "share", "Completions that were cut at the length limit.", "%"),

@@ -12,10 +12,10 @@ def progress_text(step: int, goal: int, step_s: float | None) -> str:
 
 
 def pace_text(training: TrainingStatus) -> str:
-    """Compare the swarm with its leader alone. More rollouts shorten a run only as far as the model learns from them."""
+    """Compare the swarm with its leader alone. More groups shorten a run only as far as the model learns from them."""
     if not training.speed_up:
         return ""
-    text = f"up to {training.speed_up:.1f} times the rollouts of the leader alone"
+    text = f"up to {training.speed_up:.1f} times as many groups that teach as the leader alone"
     if training.step_speed_up and training.step_speed_up < training.speed_up:
         text += f", in {training.step_speed_up:.1f} times as many steps"
     text += "; the time to a reward usually gains less"

@@ -205,8 +205,8 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     last_version: int = 0  # at which the run ends; 0: it has no end
     step_s: float | None = None  # between recent versions; None while nobody leads
     time_left_s: float | None = None  # until last_version, at that pace
-    speed_up: float | None = None  # the recent pace over that which the leader estimates for itself alone
-    step_speed_up: float | None = None  # the same in steps instead of rollouts; lower where the batch has grown
+    speed_up: float | None = None  # the recent groups with a gradient over what the leader estimates for itself alone
+    step_speed_up: float | None = None  # the same in steps instead of groups; lower where a step has more of them
     expected_last_version: int = 0  # below last_version where grown batches use up the run's rows sooner
     own_work: str = ""  # as `PeerRow.work`, of this node
     warm_start: WarmStartProgress | None = None  # while the next version is a warm start

@@ -37,8 +37,6 @@ class Rows:
     temperature: Tensor  # float [B]
     batch: Batch
     num_dropped: int  # This many completions were left out because they contradict themselves.
-    # This has the relative sampling probability of each group's prompt.
-    chances: dict[int, float] = field(default_factory=dict)
     images: dict[int, tuple[Hash, ...]] = field(default_factory=dict)  # of each group that has some
 
     def images_of(self, picked: Tensor) -> tuple[Hash, ...]:
@@ -143,7 +141,6 @@ def collate(step: StepInput, max_age: int) -> Rows:
         temperature=torch.tensor([group.sampling.temperature for _, group, _ in rows], dtype=torch.float32),
         batch=batch.prepare(),
         num_dropped=sum(len(group.trajectories) for group in step.groups) - len(rows),
-        chances={number: step.chances.get(name, 1.0) for number, name in enumerate(step.group_ids)},
         images={
             number: step.images[group.prompt_index]
             for number, group in enumerate(step.groups)

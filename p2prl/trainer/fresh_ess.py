@@ -12,6 +12,7 @@ import msgspec
 import torch
 
 from p2prl.engines import precision_of
+from p2prl.groups.rewards import gives_gradient
 from p2prl.objectives.ess import EssState, usable_on_policy_ess
 from p2prl.recipe import Recipe
 from p2prl.records import FreshEss, Group
@@ -20,7 +21,7 @@ from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import token_logprobs
 from p2prl.trainer.metrics import PartialGradient, step_size_ess, with_ess
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.objective_options import recipe_objective
+from p2prl.trainer.objective_options import equal_rewards_of, recipe_objective
 from p2prl.trainer.server import is_in_vocabulary
 
 # A precision is not measured again after this many completions, or token segments if the recipe measures those.
@@ -33,6 +34,7 @@ def measure_on_policy_ess(policy: Policy, step: StepInput, recipe: Recipe) -> tu
     """Return the batch's rho if it were fresh, 0.0 without a usable completion, and the sums by precision."""
     known = dict(step.fresh_ess)
     expected = EssState()
+    equal_rewards = equal_rewards_of(recipe)
     waiting = _by_precision((group, (0,)) for group in step.fresh if is_in_vocabulary(group, policy.vocab_size))
     for precision, sampled in _by_precision(zip(step.groups, step.ages, strict=True)).items():
         state = EssState(*known[precision]) if precision in known else EssState()  # pyright: ignore[reportArgumentType]
@@ -40,9 +42,11 @@ def measure_on_policy_ess(policy: Policy, step: StepInput, recipe: Recipe) -> tu
         if state.n < ENOUGH and fresh:
             state = state.merge(_measure(policy, fresh, step, recipe))
             known[precision] = msgspec.structs.astuple(state)
-        if not state.n:  # Without fresh groups of a precision, staleness can't be told from rounding.
+        sampled = [aged for aged in sampled if gives_gradient(aged[0], step, equal_rewards)]  # Only these get a pass.
+        if sampled and not state.n:  # Without fresh groups of a precision, staleness can't be told from rounding.
             state = _measure(policy, sampled, step, recipe)
-        expected = expected.merge(state.scaled(sum(len(group.trajectories) for group, _ in sampled)))
+        if sampled:
+            expected = expected.merge(state.scaled(sum(len(group.trajectories) for group, _ in sampled)))
     return usable_on_policy_ess(expected.rho) if expected.n else 0.0, known
 
 

@@ -2,7 +2,8 @@
 
 Age is staleness in versions, and fresh means age 0. A live completion has an unmasked token. "Answers" are completions.
 
-Invariants: a mean is over all completions or tokens of the step, whichever learner computed them; `clip_fraction_fresh` is a
+Invariants: a mean is over all completions or tokens of the step, whichever learner computed them, but one that needs the
+model leaves out the idle groups, which have no gradient and get no pass; `clip_fraction_fresh` is a
 share of the fresh completions (or tokens) alone: GEPO's weights clip some even when nothing is stale.
 """
 
@@ -20,6 +21,7 @@ from p2prl.objectives.ess import EssState
 from p2prl.objectives.kl import sampler_kl
 from p2prl.objectives.objective import Loss, Objective, Per
 from p2prl.recipe import Recipe
+from p2prl.step_records import PASSED_TOKENS
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.logprobs import TokenLogprobs
 
@@ -45,11 +47,16 @@ class PartialGradient:
     faults: tuple[str, ...] = ()  # Each fault is a reason to skip the step.
     # Each pair is a group's index in the step, and a log importance ratio.
     log_ratios: tuple[tuple[int, float], ...] = ()
-    # (a group's lowest reward, its prompt's relative sampling probability)
-    lowest: tuple[tuple[float, float], ...] = ()
+    lowest: tuple[float, ...] = ()  # This has each group's lowest reward.
+    idle: "PartialGradient | None" = None  # This is the `summary` of the groups that got no pass.
     signal: float = 0.0  # See `automatic_rate.Evidence`.
     # A sum of sparsified gradients has this estimate of the L1 norm that it would have had otherwise; 0.0 if there is none.
     dense_l1: float | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has completions, none of which got a pass."""
+        return self.idle is not None and 0 < self.idle.num_completions == self.num_completions
 
     def divisor(self, per: Per) -> float:
         """Return the number that turns the summed gradient into a mean."""
@@ -66,6 +73,7 @@ def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
     sums: Counter[str] = Counter()
     for partial_grad in partial_grads:
         sums.update(partial_grad.sums)
+    idle = [partial_grad.idle for partial_grad in partial_grads if partial_grad.idle]
     return PartialGradient(
         gradient=[reduce(torch.add, values) for values in zip(*gradients, strict=True)],
         ess=reduce(EssState.merge, [partial_grad.ess for partial_grad in partial_grads], EMPTY_ESS),
@@ -81,7 +89,8 @@ def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
         },
         faults=tuple(fault for partial_grad in partial_grads for fault in partial_grad.faults),
         log_ratios=tuple(pair for partial_grad in partial_grads for pair in partial_grad.log_ratios),
-        lowest=tuple(pair for partial_grad in partial_grads for pair in partial_grad.lowest),
+        lowest=tuple(reward for partial_grad in partial_grads for reward in partial_grad.lowest),
+        idle=merge(idle) if idle else None,
         signal=sum(partial_grad.signal for partial_grad in partial_grads),
     )
 
@@ -131,8 +140,14 @@ def summary(rows: Rows) -> PartialGradient:
         num_groups=len(groups),
         sums=sums,
         maxima={"age_max": ages.max().item(), "reward_max": best} if groups else {},
-        lowest=tuple((values.min().item(), rows.chances.get(number, 1.0)) for number, values in groups.items()),
+        lowest=tuple(values.min().item() for values in groups.values()),
     )
+
+
+def with_idle(partial_grad: PartialGradient, idle: Rows) -> PartialGradient:
+    """Note the rows that get no pass. The sampler's own log-probs are an unbiased estimate of their entropy."""
+    entropy = -idle.batch.behavior_logp[idle.batch.mask].double().sum().item()
+    return replace(partial_grad, idle=summary(idle), sums=partial_grad.sums | {"entropy": entropy})
 
 
 @torch.no_grad()
@@ -171,24 +186,31 @@ def step_size_ess(partial_grad: PartialGradient, recipe: Recipe) -> EssState:
 
 def step_metrics(partial_grad: PartialGradient, per: Per) -> dict[str, float]:
     """Divide the sums by the step's completions or tokens. `per`: what the loss is a mean over."""
-    always = ("loss", "kl", "entropy", "log_ratio_mean", "fresh_fraction", "fresh_tokens")
-    sums = dict.fromkeys(always, 0.0) | partial_grad.sums
-    fresh = sums["fresh_fraction"], sums.pop("fresh_tokens")
+    idle = partial_grad.idle or PartialGradient()
+    always = ("loss", "entropy", "fresh_fraction", "fresh_tokens")
+    sums = dict.fromkeys(always + (() if partial_grad.is_idle else ("kl", "log_ratio_mean")), 0.0) | partial_grad.sums
+    fresh = [sums[name] - idle.sums.get(name, 0.0) for name in ("fresh_fraction", "fresh_tokens")]
+    everything = partial_grad.num_completions, partial_grad.num_tokens
+    passed = partial_grad.num_completions - idle.num_completions, partial_grad.num_tokens - idle.num_tokens
+    del sums["fresh_tokens"]
     metrics = {}
     for name, value in sums.items():
-        whole = fresh if name.endswith("_fresh") else (partial_grad.num_completions, partial_grad.num_tokens)
+        whole = fresh if name.endswith("_fresh") else everything if name in (*always, *idle.sums) else passed
         divisor = whole[per == "token"] if name == "loss" else _count(name, *whole)
         metrics[name] = value if name in _COUNTS else value / max(divisor, 1)
     for name in _CLIPS:
         if f"token_{name}" in metrics:
             metrics.setdefault(name, metrics[f"token_{name}"])
+    if idle.num_tokens:
+        metrics[PASSED_TOKENS] = float(passed[1])
+    if not partial_grad.is_idle:
+        metrics["ess_ratio"] = _finite(partial_grad.ess.rho)
+        metrics["ess_ratio_weights"] = _finite(partial_grad.ess_weights.rho)
+        metrics["weight_top_share"] = _finite(partial_grad.ess.top_share)
     return metrics | {
         "age_max": partial_grad.maxima.get("age_max", 0.0),
         "tokens": float(partial_grad.num_tokens),
         "answers": float(partial_grad.num_completions),
-        "ess_ratio": _finite(partial_grad.ess.rho),
-        "ess_ratio_weights": _finite(partial_grad.ess_weights.rho),
-        "weight_top_share": _finite(partial_grad.ess.top_share),
     }
 
 

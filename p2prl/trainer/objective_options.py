@@ -29,11 +29,9 @@ def recipe_objective(recipe: Recipe) -> Objective:
 
 
 def equal_rewards_of(recipe: Recipe) -> EqualRewards:
-    """Return which groups with equal rewards have a gradient. With `fill_step`, the recipe says that none has."""
+    """Return which groups with equal rewards have a gradient."""
     if recipe.objective.kl_base or recipe.objective.entropy_floor:
         return EqualRewards(all=True)
-    if recipe.learner.fill_step:
-        return EqualRewards()
     objective = recipe_objective(recipe)
     return EqualRewards(all=not objective.ignores_equal_rewards, short_failures=objective.explores)
 

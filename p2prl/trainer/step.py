@@ -37,7 +37,7 @@ from p2prl.trainer.logprobs import (
     token_logprobs,
     with_base,
 )
-from p2prl.trainer.metrics import PartialGradient, merge, step_metrics, step_size_ess, summary, with_sums
+from p2prl.trainer.metrics import PartialGradient, merge, step_metrics, step_size_ess, summary, with_idle, with_sums
 from p2prl.trainer.micro_batches import MicroBatch, own_micro_batches, runs_prompts_apart, split_by_group
 from p2prl.trainer.model.layers import accumulating_in_place
 from p2prl.trainer.model.policy import Policy
@@ -63,10 +63,11 @@ class Step:
     fresh_ess: dict[str, FreshEss] = field(default_factory=dict)
 
 
-def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradient:
+def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe, *, passes_all: bool = False) -> PartialGradient:
     """Run the forward and backward passes of all micro-batches; the weights stay as they are.
 
-    Several ranks share the micro-batches. Each gets its shard of the gradient, and all of the metrics.
+    Several ranks share the micro-batches. Each gets its shard of the gradient, and all of the metrics. Groups without
+    a gradient get no pass, except with `passes_all`: a member's file must have the ratios of its whole work unit.
     """
     objective = recipe_objective(recipe)
     budget = recipe.learner.micro_batch_tokens
@@ -74,14 +75,15 @@ def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradi
     if not partial_grad.num_completions:
         return partial_grad
     partial_grad = replace(partial_grad, signal=signal_of(rows.batch, recipe))
+    if not passes_all and (is_idle := _lacks_gradient(rows.batch, recipe)).any():
+        partial_grad = with_idle(partial_grad, rows.only(is_idle))
+        rows = rows.only(~is_idle)
     if recipe.objective.prox == "recompute":
         rows = recompute_prox(policy, rows, budget)
     if recipe.objective.kl_base:
         rows = with_base(policy, rows, budget)
     loss_of = partial(_summed_loss, objective, recipe.objective)
     try:
-        if not equal_rewards_of(recipe).all:
-            partial_grad, rows = _measure_equal(policy, partial_grad, rows, recipe, loss_of)
         with accumulating_in_place(runs_prompts_apart(policy, rows) and not objective.needs_score_norms):
             return _with_gradient(policy, partial_grad, rows, recipe, loss_of)
     except BatchError as error:  # The objective can't use this batch, as when its log-probs are not finite.
@@ -121,13 +123,12 @@ def _run(
     objective: Objective,
     loss_of: LossOf,
 ) -> PartialGradient:
-    """Add the metrics of some micro-batches, and accumulate their gradient if torch computes gradients."""
+    """Add the metrics of some micro-batches, and accumulate their gradient."""
     for micro_batch in micro_batches:
         batch, tokens = run_micro_batch(policy, rows, micro_batch)
         with policy.ranks.sharing_errors():
             loss = loss_of(replace(batch, entropy=tokens.entropy), tokens.logp)
-        if torch.is_grad_enabled():
-            (loss[0] * micro_batch.is_real).backward()
+        (loss[0] * micro_batch.is_real).backward()
         partial_grad = _with_all_ranks(policy, partial_grad, (batch, tokens, loss), objective, micro_batch.is_real)
     return partial_grad
 
@@ -201,19 +202,12 @@ def signal_of(batch: Batch, recipe: Recipe) -> float:
     return torch.autograd.grad(loss, logp)[0].abs().sum().item() if loss.requires_grad else 0.0
 
 
-@torch.no_grad()
-def _measure_equal(
-    policy: Policy, partial_grad: PartialGradient, rows: Rows, recipe: Recipe, loss_of: LossOf
-) -> tuple[PartialGradient, Rows]:
-    """Measure the groups whose equal rewards give no gradient, and return the rows of the others."""
-    batch = rows.batch
+def _lacks_gradient(batch: Batch, recipe: Recipe) -> Tensor:
+    """Return the rows (bool [B]) of the groups whose equal rewards give no gradient."""
     number, index = group_index(batch.group)
     mean_length = group_sum(batch.length * batch.live, index, number)[index] / batch.group_size.clamp(min=1)
     has_gradient = equal_rewards_of(recipe).give_gradient(batch.reward, mean_length, batch.pass_rate)
-    equal = (batch.group_spread == 0) & ~has_gradient
-    objective = recipe_objective(recipe)
-    micro_batches = own_micro_batches(policy, rows.only(equal), recipe.learner.micro_batch_tokens)
-    return _run(policy, partial_grad, rows, micro_batches, objective, loss_of), rows.only(~equal)
+    return batch.live & (batch.group_spread == 0) & ~has_gradient
 
 
 def apply_gradient(
@@ -232,7 +226,7 @@ def apply_gradient(
     section = recipe.objective
     learner = recipe.learner
     per = recipe_objective(recipe).per
-    rho = step_size_ess(partial_grad, recipe).rho
+    rho = (on_policy_ess or 1.0) if partial_grad.is_idle else step_size_ess(partial_grad, recipe).rho
     if partial_grad.num_completions:
         on_policy_ess = usable_on_policy_ess(on_policy_ess or rho)
     divisor = partial_grad.divisor(per)
@@ -255,7 +249,7 @@ def apply_gradient(
         "lr": rate,
         "lr_multiplier": size.staleness,
         "unsolved_multiplier": size.unsolved,
-        "solved_groups": float(sum(reward >= solved_from for reward, _ in partial_grad.lowest)),
+        "solved_groups": float(sum(reward >= solved_from for reward in partial_grad.lowest)),
         "grad_norm": norm,
         "grad_multiplier": factor,
         "rho_on": on_policy_ess,

@@ -51,13 +51,9 @@ def step_size(
     )
 
 
-def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
-    """Return the share of unsolved prompts, from each group's lowest reward and its prompt's sampling probability.
-
-    Groups are weighted by inverse probability, so the share stays the same when solved prompts are sampled less.
-    """
-    total = sum(1 / chance for _, chance in lowest)
-    return 1.0 - sum(1 / chance for reward, chance in lowest if reward >= solved_from) / total if total else 1.0
+def unsolved_share(lowest: Sequence[float], solved_from: float) -> float:
+    """Return the share of unsolved prompts, from each group's lowest reward."""
+    return sum(reward < solved_from for reward in lowest) / len(lowest) if lowest else 1.0
 
 
 def remaining_share(step: int, versions: int) -> float:

@@ -369,8 +369,9 @@ class Trainer(RequestServer):
             raise LearnerError(f"the new weights can't be written: {error}") from error
         return policy.ranks.from_rank_zero(state_hash)
 
-    def _gradient(self, rows: Rows) -> PartialGradient:
-        partial_grad = self._retry_on_oom(partial(self._within_limit, compute_gradient, rows))
+    def _gradient(self, rows: Rows, *, passes_all: bool = False) -> PartialGradient:
+        compute = partial(compute_gradient, passes_all=passes_all)
+        partial_grad = self._retry_on_oom(partial(self._within_limit, compute, rows))
         self.micro_batch_size.worked()
         return partial_grad
 
@@ -386,7 +387,7 @@ class Trainer(RequestServer):
 
     def _whole_gradient(self, rows: Rows) -> PartialGradient:
         """Return the partial gradient of some rows; of several processes only the first gets its tensors."""
-        partial_grad = self._gradient(rows)
+        partial_grad = self._gradient(rows, passes_all=True)
         shards = zip(partial_grad.gradient, self._policy.shapes.values(), strict=False)
         return replace(
             partial_grad, gradient=[self.ranks.keep_on_rank_zero(self.ranks.whole(own, shape)) for own, shape in shards]

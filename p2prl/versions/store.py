@@ -27,6 +27,7 @@ import msgspec
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord
 from p2prl.models.lora_rule import lora_of
+from p2prl.recipe.outdated import max_groups
 from p2prl.records import Hash, Manifest, PartReceipt, Version
 from p2prl.runtime import codec
 from p2prl.runtime.codec import ZERO_HASH
@@ -185,7 +186,7 @@ class Versions:
         self.table = ManifestTable(database, context.swarm)
         self.base = recipe.start
         self._base_path = base_path
-        self.tree = VersionTree(self.base, max_batch=recipe.learner.max_groups)
+        self.tree = VersionTree(self.base, max_batch=max_groups(recipe))
         self.known: dict[bytes, KnownManifest] = {}  # the newest manifests of the chain, and side branches
         self.head_id = ZERO_HASH
         self.following: set[bytes] = set()  # heads being followed: their branches are not dropped

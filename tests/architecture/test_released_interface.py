@@ -21,13 +21,14 @@ REMOVED = """
     p2prl.recipe:Recipe.max_pool_multiple p2prl.recipe:Recipe.has_sharing_formats p2prl.recipe:Recipe.replays_steps
     p2prl.recipe:SamplingSection.num_kept p2prl.recipe:SamplingSection.is_dictated p2prl.recipe:WeightsSection
     p2prl.recipe:Recipe.batch_scale p2prl.recipe:LearnerSection.has_brake
-    p2prl.records:Group.teaches p2prl.rollout.messages:Setup.most_batch_tokens
+    p2prl.recipe:LearnerSection.max_groups p2prl.recipe:LearnerSection.max_quota p2prl.recipe:LearnerSection.max_screening
+    p2prl.recipe:SamplingSection.max_group_size p2prl.records:Group.teaches p2prl.rollout.messages:Setup.most_batch_tokens
 """.split()
 REMOVED_ARGUMENTS = {
     "Batch": "sample_weight signal_share",
     "Recipe": "weights wire",
     "Setup": "adapters named_adapters",
-    "StepInput": "bases anchor kept pool_multiple pools",
+    "StepInput": "bases anchor kept chances pool_multiple pools",
 }
 RENAMED = {
     "maker": "worker", "makers": "workers", "allowance": "quota", "new_allowance": "new_quota", "rho_on": "on_policy_ess",

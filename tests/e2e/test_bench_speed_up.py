@@ -18,7 +18,7 @@ DICTATED = 'sampling.draws="dictated"'
 @pytest.fixture
 def recipe(tmp_path):
     path = tmp_path / "small.toml"
-    path.write_text(find("addition")[1].replace("groups_per_step = 32", "groups_per_step = 4\nsurplus = 16"))
+    path.write_text(find("addition")[1].replace("groups_per_step = 32", "groups_per_step = 4"))
     return str(path)
 
 
@@ -73,7 +73,7 @@ def test_workers_runs_use_audits_and_are_saved(recipe, tmp_path):
 @pytest.fixture
 def shared(tmp_path):
     path = tmp_path / "shared.toml"
-    learner = "groups_per_step = 64\ncommittee = 4\npart_share = 1.0\nsurplus = 4"
+    learner = "groups_per_step = 64\ncommittee = 4\npart_share = 1.0"
     path.write_text(plain_recipe("addition")[1].replace("groups_per_step = 32", learner))
     return str(path)
 

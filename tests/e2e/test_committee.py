@@ -8,7 +8,6 @@ import pytest
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.node.storage.stored_versions import read_versions
 from p2prl.recipe import find, presets
-from p2prl.recipe.sections import SURPLUS_SCREENING
 from p2prl.runtime.paths import Home
 from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_chaos import address, agree, chain_of, check_chains
@@ -27,7 +26,7 @@ def goes_on(node, after: str) -> None:
 def test_a_committee_outlives_all_of_its_learners(monkeypatch, make_node, wait_gone, tmp_path) -> None:
     """The built-in model trains as a founder's does: with LoRA, the default objective, shared steps and screening."""
     monkeypatch.setenv(FORCE_SHARING, "1")
-    learner = {"training": "lora", "committee": 3, "screening": 1, "surplus": SURPLUS_SCREENING}
+    learner = {"training": "lora", "committee": 3}
     learner |= {"groups_per_step": 6, "micro_batch_tokens": 64}  # Training sets the pace, so groups are to spare.
     path = write_recipe(tmp_path, {"learner": learner, "objective.name": presets.HUB_OBJECTIVE["name"]})
     assert find(path)[0].objective.options == presets.HUB_OBJECTIVE["options"]

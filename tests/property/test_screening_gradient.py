@@ -5,12 +5,13 @@ The policy chooses one of a few ways to answer with its first token, so its grad
 
 import random
 from functools import cache
+from statistics import pvariance
 
 import pytest
 import torch
 from msgspec.structs import replace
 
-from p2prl.allocation.screening import Candidate, reward_variance, screen
+from p2prl.allocation.screening import Candidate, screen
 from p2prl.recipe import find
 from p2prl.records import Segment, Trajectory
 from p2prl.step_records import StepInput
@@ -64,10 +65,7 @@ def gradient(groups, recipe):
 
 
 def test_screening_keeps_the_direction_where_a_preference_for_noisy_rewards_would_not():
-    def cosine_with(priority_of):
-        variances = (reward_variance([each.reward for each in group.trajectories]) for group in groups)
-        candidates = [Candidate(number, "worker", priority_of(each)) for number, each in enumerate(variances)]
-        kept = [groups[number] for number in screen(candidates[:2000], candidates[2000:], {}).kept]
+    def cosine_with(kept):
         return torch.cosine_similarity(gradient(kept, recipe), wanted, 0)
 
     recipe = find("smollm2-sums")[0]
@@ -78,5 +76,7 @@ def test_screening_keeps_the_direction_where_a_preference_for_noisy_rewards_woul
     ]
     random.Random(0).shuffle(groups)
     wanted = gradient(groups, recipe)
-    assert cosine_with(bool) > 0.98
-    assert cosine_with(lambda variance: variance) < 0.5
+    candidates = [Candidate(number, "worker", group.has_advantage) for number, group in enumerate(groups)]
+    assert cosine_with([groups[number] for number in screen(range(2000), candidates, 3, {}).batch]) > 0.98
+    groups.sort(key=lambda group: -pvariance([each.reward for each in group.trajectories]))
+    assert cosine_with(groups[:2000]) < 0.5

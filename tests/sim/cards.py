@@ -4,10 +4,13 @@ The engine batches continuously, stands still while it sleeps, and rebuilds its 
 """
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from p2prl.rollout import messages as drawing
-from p2prl.step_records import StepInput
+from p2prl.step_records import PASSED_TOKENS, StepInput, StepReport
 from p2prl.trainer import protocol
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_ports import FORWARD_SHARE, EngineScript, Gpu, LearnerScript
@@ -30,6 +33,18 @@ class CardEngine(EngineScript):
         self._jobs: dict[int, _Job] = {}
         self._stalled_until = 0.0
         self._advanced_at = 0.0
+
+    def begin(self, request: drawing.Request) -> Callable[[], drawing.Reply]:
+        """A reply states the time that it really took, from which a leader knows its own speed."""
+        finish = super().begin(request)
+        now = asyncio.get_running_loop().time
+        began = now()
+
+        def timed() -> drawing.Reply:
+            reply = finish()
+            return replace(reply, wall_s=now() - began) if isinstance(reply, drawing.Generated) else reply
+
+        return timed
 
     async def work_on(self, request: drawing.Generate) -> None:
         if self._engine.version != request.version:
@@ -71,14 +86,22 @@ class CardEngine(EngineScript):
 class CardLearner(LearnerScript):
     _is_merged = False
 
+    def _report(self, step: StepInput, snapshot: str) -> StepReport:
+        report = super()._report(step, snapshot)
+        passed = (each for group in step.groups if group.has_advantage for each in group.trajectories)
+        report.metrics[PASSED_TOKENS] = sum(len(each.completion.token_ids) for each in passed)
+        return report
+
     def takes_s(self, request: protocol.Request) -> float:
         card = self._pace.card
         assert card is not None
 
         def gradient_s(step: StepInput) -> float:
+            passes_all = isinstance(request, protocol.Compute | protocol.Check)
+            passed = [group for group in step.groups if passes_all or group.has_advantage]
             load_s = 0.0 if self._is_merged else card.load_s
             self._is_merged = True
-            return load_s + card.gradient_s * sum(len(group.trajectories) for group in step.groups)
+            return load_s + card.gradient_s * sum(len(group.trajectories) for group in passed)
 
         match request:
             case protocol.EndTurn():

@@ -231,7 +231,7 @@ def _with_real_limits(seed: int) -> Scenario:
     elif seed % SURPLUS_EVERY == 0 and not is_long:
         scenario = _with_surplus(scenario)
     elif source.random() >= 0.6:
-        scenario = replace(scenario, learning=replace(learning, screening=4), knows_workers=source.random() < 0.5)
+        scenario = replace(scenario, learning=replace(learning, surplus=4), knows_workers=source.random() < 0.5)
     source = random.Random(f"speeds {seed}")
     if is_long or source.random() < 0.5:
         return scenario
@@ -578,7 +578,7 @@ class _Search:
         swarm = self._swarm
         leader = swarm.chain()[-1].manifest.learner
         may_rest = {
-            place.number for place in swarm.places if place.peer == leader and self._scenario.learning.surplus > 1
+            place.number for place in swarm.places if place.peer == leader and self._scenario.learning.surplus != 1
         }
         return sorted(set(range(self._scenario.num_nodes)) - may_rest - swarm.trained_by(since).keys())
 

@@ -275,10 +275,13 @@ class Life:
 
         def on_sign(report: StepReport, trained: Sequence[TrainedGroup], *args: Any, **options: Any) -> bytes:
             before = versions.head_id
+            name = None  # A step that is repeated with the same groups gives one version a second manifest.
             try:
-                return sign(report, trained, *args, **options)
+                name = sign(report, trained, *args, **options)
+                return name
             finally:  # a failing disk leaves the version in memory
-                if (name := versions.tree.find(report.version)) and (manifest := versions.manifest(name)):
+                name = name or versions.tree.find(report.version)
+                if name and (manifest := versions.manifest(name)):
                     recorder.published[name] = Published(now(), number, before, manifest, tuple(trained))
 
         def on_add_state(staged: Path, name: Hash) -> None:

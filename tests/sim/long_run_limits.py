@@ -73,6 +73,7 @@ SHRUNK = {
     "learner.oversized.NOTICE_S": 120.0,
     "allocation.seats.TRIAL_S": 60.0,
     "allocation.seats.REST_S": 120.0,
+    "allocation.shifts.PROBATION_S": 120.0,
     "allocation.timings.MAX_BACKOFF_STEPS": 16,
     "learner.committee.leader.IDLE_S": 90.0,
     "learner.committee.shared_step.SAMPLE_EVERY": 8,

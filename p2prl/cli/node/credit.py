@@ -20,6 +20,7 @@ from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError, NoDaemon, P2prlError, PeerError
 from p2prl.node.node import open_identity
 from p2prl.node.storage.stored_versions import StoredVersions, credit_over, read_versions
+from p2prl.recipe import outdated
 from p2prl.records import Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
@@ -150,7 +151,7 @@ def _check(versions: StoredVersions, text: str, proof: Path | None) -> None:
         known = {
             entry.record.version.step: (entry.id, entry.record) for entry in _verified_manifests(versions, proof)
         } | known
-        _check_counts([known[step][1] for step in sorted(known)], versions.recipe.learner.max_groups)
+        _check_counts([known[step][1] for step in sorted(known)], outdated.max_groups(versions.recipe))
     step = next((step for step, (manifest_id, _) in known.items() if manifest_id == claimed.manifest_id), None)
     if step is None:
         raise P2prlError(

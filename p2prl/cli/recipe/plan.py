@@ -195,6 +195,8 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
             f"\nwith {workers} as volunteers, {gain.format(speed_up.unshared_factor)}",
             f"if you accept them as helpers (`swarm accept`), they share its steps, for {speed_up.factor:.1f} times",
         ]
+    rarer = " and ".join(f"{factor:.1f} times if {share:.0%} do" for share, factor in speed_up.by_gradient_share)
+    lines.append(f"that is if all groups teach: counting only those that do, it is {rarer}")
     lines.append(
         f"a version then takes about {format_duration(speed_up.version_s)}, and {speed_up.bottleneck} limits the run"
     )

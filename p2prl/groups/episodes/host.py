@@ -20,6 +20,7 @@ from p2prl.environments.display import cut_middle
 from p2prl.errors import BadRecord, P2prlError, TooLarge
 from p2prl.founder_code.episodes import Episodes, EpisodesLost, HostBusy, ProcessLost, SampledTurn, ToolsCrashed
 from p2prl.groups.episodes.records import METHOD, PART_BYTES, RoundReply, RoundRequest, RoundTurns, digest_of
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import Groups
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import HostedRound, Rewards, Version
@@ -138,7 +139,7 @@ class EpisodeHost:
         context = self._context
         if not context.can_learn or context.pause.reason or context.trust.standing(worker).is_quarantined:
             return "this node hosts no episodes for that worker now"
-        room = max(1, context.config.reward.episodes // context.recipe.sampling.max_group_size)
+        room = max(1, context.config.reward.episodes // context.recipe.sampling.group_size)
         new_room = max(1, room // NEWCOMER_ONE_IN)
         own_room = 1 if session.account in self._rests_until else max(1, new_room // 4 if session.is_new else room // 2)
         is_full = (
@@ -219,12 +220,11 @@ class EpisodeHost:
         secret = codec.content_hash(context.identity.sign(b"p2prl episodes 1\0" + codec.encode((key, context.unix()))))
         seed = int.from_bytes(secret[:7], "little")
         head = self._head()
-        difficulty = self._groups.prompts.difficulty(head)
-        if difficulty.row_order is None:
-            index = difficulty.prompt_index(key[0], head, seed, ready.num_prompts)
+        if (order := self._groups.prompts.row_order(head)) is None:
+            index = prompt_index(key[0], head, seed, ready.num_prompts)
         else:  # the host goes through the rows as one worker, in an order that only it knows
-            index = difficulty.row_order.row(self._order_secret, next(self._resets))
-        episodes = await self._environment.open_episodes(index, difficulty.group_size(index), seed, head.step)
+            index = order.row(self._order_secret, next(self._resets))
+        episodes = await self._environment.open_episodes(index, context.recipe.sampling.group_size, seed, head.step)
         self._open[key].episodes = episodes
         transcript = episodes.transcript
         prompt = replace(transcript.prompt, text=cut_middle(transcript.prompt.text, MAX_PROMPT_CHARACTERS))

@@ -126,10 +126,12 @@ class RemoteEpisodes:
     async def open(self) -> None:
         recipe = self._context.recipe
         record, _ = await self._play(b"")
-        sizes = (recipe.sampling.group_size, recipe.sampling.max_group_size)
         prompt = record.prompt
         if not (
-            prompt and prompt.index < HELD_OUT_FROM and self._is_readable(prompt.token_ids) and record.size in sizes
+            prompt
+            and prompt.index < HELD_OUT_FROM
+            and self._is_readable(prompt.token_ids)
+            and record.size == recipe.sampling.group_size
         ):
             raise self._lost(BadRecord("the host sent an invalid prompt"))
         rules = TurnRules(recipe.environment.max_turns, recipe.environment.max_given_tokens)

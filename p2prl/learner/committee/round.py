@@ -68,7 +68,7 @@ class Round:
     def _sample_of(self, member: str, group_ids: GroupIds, now: float) -> GroupIds:
         """Return one group, so that its check is cheap, and keep the others until the member asks again."""
         self._unsampled.remove(member)
-        largest = max(group_ids, key=self._sizes.__getitem__)  # The largest group is the likeliest to have a gradient.
+        largest = max(group_ids, key=self._sizes.__getitem__)
         if len(group_ids) > 1:
             learner = self._learners[member]._replace(ready_s=now - self._began_at)
             self._learners[member] = learner._replace(ready_s=learner.delivery_s(self._sizes[largest]))

@@ -39,11 +39,11 @@ from p2prl.learner.trainer_client import TrainerClient
 from p2prl.learning_signal import EqualRewards
 from p2prl.peers.store import Peers
 from p2prl.planning.machine import usual_gradient_bytes
-from p2prl.records import Group, Hash, PartReceipt, Version
+from p2prl.records import Hash, PartReceipt, Version
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.waiting import wait_for
-from p2prl.step_records import PartFile, StepInput
+from p2prl.step_records import PartFile, StepInput, timed_tokens
 from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import (
     BUSY,
@@ -63,7 +63,6 @@ SAMPLE_EVERY = 32  # Once in this many shared steps, the leader recomputes one g
 MAX_NORM_RATIO = 4.0  # A gradient is recomputed if it is this many times as large as any recent verified one.
 NORM_HISTORY = 32
 LOAD_TIME_HISTORY = 64  # A member's latency in loading a version is measured for this many recent versions.
-FORWARD_SHARE = 1 / 3  # A group without a gradient needs only the forward pass, which is this share of the work.
 # This makes the optimiser step. Its flag is `Train.is_summed`.
 Apply = Callable[[StepInput, bool], Awaitable[protocol.Reply]]
 Outcome = tuple[StepInput, tuple[PartReceipt, ...], protocol.Reply | None]
@@ -90,10 +89,10 @@ class _Contact:
     heard_at: float
 
 
-def work_of(group: Group, step: StepInput, equal_rewards: EqualRewards) -> float:
-    """Return the work for a group's gradient, in tokens."""
-    has_gradient = gives_gradient(group, step, equal_rewards)
-    return max(1.0, num_tokens(group) * (1.0 if has_gradient else FORWARD_SHARE))
+def gradient_work(step: StepInput, equal_rewards: EqualRewards) -> dict[Hash, float]:
+    """Return the work for each group that has a gradient, in tokens. The others cost nothing, and stay with the leader."""
+    groups = zip(step.group_ids, step.groups, strict=True)
+    return {name: max(1, num_tokens(group)) for name, group in groups if gives_gradient(group, step, equal_rewards)}
 
 
 class SharedSteps:
@@ -136,42 +135,41 @@ class SharedSteps:
         now = self._context.now
         began_at = now()
         waited_s = began_at - self._made_at.get(step.parent, began_at)
-        sizes = {
-            name: work_of(group, step, trainer.equal_rewards)
-            for name, group in zip(step.group_ids, step.groups, strict=True)
-        }
+        sizes = gradient_work(step, trainer.equal_rewards)
         self._committee.begin_step()
-        plan = self._plan(sizes, waited_s)
+        plan = self._plan(sizes, waited_s) if sizes else None
         self._last_began_at = began_at
-        receipts = ()
+        added: dict[GroupIds, PartReceipt] = {}
+        idle = tuple(group_id for group_id in step.group_ids if group_id not in sizes)
         if plan is not None:
             gathering = _Gathering(
                 step, Round(self._context.me, plan, sizes, self._timings, began_at), set(plan.sampled)
             )
-            if failure := await self._gather(gathering, trainer, check):
+            if failure := await self._gather(gathering, idle, trainer, check):
                 return failure
-            step = unit_of(step, [group for unit in gathering.added for group in unit])
-            receipts = tuple(gathering.added.values())
+            added = gathering.added
+            step = unit_of(step, [group for unit in added for group in unit])
         summed_at = now()
         reply = await apply(step, plan is not None)
         if not isinstance(reply, protocol.Trained):
             return step, (), reply
         self._made_at[reply.report.version] = now()
         # A learner's speed counts completions' tokens only, like that of a lone step, with which it is compared.
-        counted = reply.report.num_tokens / sum(sizes.values())
+        counted = reply.report.num_tokens / max(1, sum(map(num_tokens, step.groups)))
         receipts = tuple(
-            replace(each, speed=math.ceil(counted / self._timings.token_s(each.member))) for each in receipts
+            replace(each, speed=math.ceil(counted / self._timings.token_s(each.member)) * (unit != idle))
+            for unit, each in added.items()
         )
         took_s = now() - began_at
-        if plan is None:
-            self._timings.record_lone_step(sum(sizes.values()), took_s)
-        else:
+        if plan is not None:
             self._timings.record_optimiser_time(sum(sizes.values()), now() - summed_at)
+        elif sizes and timed_tokens(reply.report.metrics, reply.report.num_tokens):
+            self._timings.record_lone_step(sum(sizes.values()), took_s)
         if plan is not None and not any(receipt.checked for receipt in receipts):
             self._timings.record_overrun(took_s - plan.summed_s)
         self._timings.after_step({receipt.member for receipt in receipts})
         self._controller.resize_batch([*sizes.values()], [group.worker for group in step.groups], self._claims())
-        self.alone_s = self._timings.alone_token_s * sum(sizes.values())
+        self.alone_s = took_s if plan is None else self._timings.alone_token_s * sum(sizes.values())
         return step, receipts, reply
 
     def _plan(self, sizes: Mapping[Hash, float], waited_s: float) -> gradients.Plan | None:
@@ -207,12 +205,16 @@ class SharedSteps:
             if contact.asked_at >= since and peer in infos and self._committee.may_work(peer)
         }
 
-    async def _gather(self, gathering: _Gathering, trainer: TrainerClient, check: Check) -> Outcome | None:
+    async def _gather(
+        self, gathering: _Gathering, idle: GroupIds, trainer: TrainerClient, check: Check
+    ) -> Outcome | None:
         """Sum the gradients of all groups in the trainer. Return an outcome only if the step can't be made."""
         step = gathering.step
         self._open = gathering
         self._wake()
         try:
+            if idle and not isinstance(reply := await self._add_own(gathering, idle, trainer), protocol.Added):
+                return unit_of(step, idle), (), reply
             while gathering.arrived or not gathering.round.is_over:
                 if self._parent() != step.parent or not self._leadership.leads:
                     return step, (), None
@@ -226,6 +228,8 @@ class SharedSteps:
                     reply = await self._add_own(gathering, unit, trainer)
                     if not isinstance(reply, protocol.Added):
                         return unit_of(step, unit), (), reply
+                    gathering.round.record_offer(self._context.me, self._context.now())
+                    gathering.round.record_arrival(self._context.me, self._context.now())
                 else:
                     await self._wait()
         finally:
@@ -247,8 +251,6 @@ class SharedSteps:
             lambda number: protocol.Add(number, unit_of(gathering.step, unit), not gathering.added)
         )
         if isinstance(reply, protocol.Added):
-            gathering.round.record_offer(context.me, context.now())
-            gathering.round.record_arrival(context.me, context.now())
             gathering.added[unit] = PartReceipt(context.me, codec.ZERO_HASH, len(unit))
             self._record_verified_norm(reply.norm, len(unit))
         return reply

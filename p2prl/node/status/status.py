@@ -310,7 +310,7 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
         time_left_s=time_left_s,
         expected_last_version=recipe.learner.last_version and stores.versions.head.step + steps_left,
         speed_up=team.speed_up if step_s else None,
-        step_speed_up=team.speed_up / growth if step_s and team.speed_up else None,
+        step_speed_up=team.speed_up / team.examined_batches(recipe.learner) if step_s and team.speed_up else None,
         own_work=team.work_of(stores.context.me),
         warm_start=_warm_start(stores),
         warm_start_step=recipe.warm_start_step,

@@ -29,9 +29,14 @@ class Teamwork:
         size = fmean([len(each.group_ids) for each in self._recent] or [0])
         return max(1.0, min(size, learner.max_batch) / learner.groups_per_step)
 
+    def examined_batches(self, learner: LearnerSection) -> float:
+        """Return the recent steps' groups before screening in multiples of the recipe's batch, and at least 1."""
+        size = fmean([len(each.group_ids) + len(each.screened_out) for each in self._recent] or [0])
+        return max(1.0, size / learner.groups_per_step)
+
     @property
     def speed_up(self) -> float | None:
-        """The pace over that of the leader alone. None while the leader does all the work, or states no time."""
+        """The groups with a gradient over those of the leader alone. None if it does all the work, or states no time."""
         timed = [each for each in self._recent if each.alone_ms and each.learner == self._recent[0].learner]
         pace = measured_pace(timed[::-1])
         if pace is None or len({*self._workers, *map(short_peer_hash, self._learners)}) < 2:

@@ -34,6 +34,7 @@ def _learner(names: str) -> tuple[str, ...]:
 
 _BATCH = _learner("groups_per_step longest_wait_s max_in_flight micro_batch_tokens")
 _KIND = _learner("training lora.rank gradient_checkpointing compute committee part_share batch_growth")
+_SURPLUS = Rule(training_rules.surplus, _learner("surplus"))
 _UNUSED_KEYS = Rule(training_rules.unused_keys, _learner("learning_rate"))
 _GIVEN_RATE = Rule(training_rules.given_rate, ())
 _RATE_OF_WARM_START = Rule(training_rules.rate_of_warm_start, ("warm_start.learning_rate",))
@@ -42,11 +43,12 @@ _KL_REFERENCE = Rule(task_rules.kl_reference, (task_rules.KL_REFERENCE,))
 _EVALUATION_SIZE = Rule(task_rules.evaluation_size, ("eval.prompts", "eval.completions"))
 
 BEFORE_MODEL = (
+    _SURPLUS,
     _UNUSED_KEYS,
     Rule(training_rules.objective, ("objective",)),
     Rule(training_rules.optimiser, _learner("optimiser")),
     Rule(training_rules.plain_values, tuple(PLAIN_VALUES)),
-    Rule(training_rules.long_runs, _learner("screening surplus checkpoint_every")),
+    Rule(training_rules.long_runs, _learner("checkpoint_every")),
     Rule(task_rules.lengths, ("sampling.max_new_tokens", "environment.max_turns", "environment.max_given_tokens")),
     Rule(task_rules.evaluation_interval, ("eval.every",)),
     Rule(training_rules.batch_and_cards, (*_KIND, *_BATCH)),
@@ -64,6 +66,7 @@ AFTER_MODEL = (
 )
 # A successor inherits all else, since its weights have been trained that way.
 SUCCESSOR = (
+    _SURPLUS,
     _UNUSED_KEYS,
     _KL_REFERENCE,
     Rule(training_rules.successors_batch, _learner("batch_growth")),
@@ -101,7 +104,7 @@ def resolve(
     if any(_SHA256_COMMIT.match(model) for model in map(str, models)):
         set_needs(draft.edit(), FIRST_WITH_SHA256)
     learner = document.get("learner", {})
-    if learner.get("learning_rate") == AUTO or "undoes_collapses" in learner:
+    if AUTO in (learner.get("learning_rate"), learner.get("surplus")) or "undoes_collapses" in learner:
         set_needs(draft.edit(), FIRST_WITH_AUTO)
     if "kl_reference" in document.get("objective", {}):
         set_needs(draft.edit(), FIRST_WITH_KL_REFERENCE)

@@ -4,7 +4,6 @@ import math
 
 from p2prl import recipe as recipes
 from p2prl.errors import ConfigError
-from p2prl.groups.row_order import has_row_order
 from p2prl.operations.defaults.agent_turns import agent_turns
 from p2prl.operations.defaults.draft import Draft
 from p2prl.operations.defaults.eval_size import MIN_PROMPTS, affordable_size
@@ -129,11 +128,6 @@ def _end_after_epochs(draft: Draft, epochs: float) -> None:
     if recipe.learner.batch_growth > 1 and not _has_schedule(draft):
         draft.overrule(COUNTS_ROWS, True, "your epochs count rows, and the batch may grow")
         draft.note("Where friends make the batches larger, the run ends after the same rows, in fewer versions.")
-    if num_rows > 1 and not has_row_order(recipe, num_rows):
-        draft.warn(
-            "This recipe draws its rows with replacement, so an epoch misses about a third of them. To reach them all, "
-            "leave out sampling.by_difficulty"
-        )
 
 
 def evaluation_interval(draft: Draft) -> None:

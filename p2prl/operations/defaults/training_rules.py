@@ -15,7 +15,7 @@ from p2prl.recipe import presets
 from p2prl.recipe.outdated import UNUSED_KEYS
 from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
 from p2prl.recipe.rates import rate_warning
-from p2prl.recipe.sections import AUTO, SURPLUS_SCREENING
+from p2prl.recipe.sections import AUTO, MAX_SURPLUS
 
 RATE = "learner.learning_rate"
 WARMUP = "learner.warmup_steps"
@@ -23,8 +23,8 @@ FOLLOWS_GRADIENTS = "the trainer then measures which rate the task bears"
 GROWTH = "learner.batch_growth"
 OPTIONS = "objective.options."
 BATCH_KEYS = ("groups_per_step", "longest_wait_s", "max_in_flight", "micro_batch_tokens")
-# Whoever sets one of these has said what a surplus is for, and gets exactly that.
-OWN_SURPLUS_RULES = ("learner.screening", "learner.fill_step", "sampling.hard_group_size")
+SURPLUS = "learner.surplus"
+SCREENING = "learner.screening"
 FOR_CARDS = "so that these computers can learn"
 
 
@@ -113,16 +113,23 @@ def plain_values(draft: Draft) -> None:
 
 
 def long_runs(draft: Draft) -> None:
-    if not draft.facts.is_fresh:
-        return
-    if not _is_tiny(draft):
+    if draft.facts.is_fresh and not _is_tiny(draft):
         draft.choose("learner.checkpoint_every", presets.CHECKPOINT_EVERY, "frequent checkpoints would wear out an SSD")
-    if draft.facts.may_cost_money:
-        draft.choose("learner.surplus", 1, "the reward code has the network, and each spare rollout may be a paid call")
-    elif _is_tiny(draft):
-        draft.choose("learner.screening", presets.SCREENING, "spare rollouts can replace groups without a gradient")
-    elif draft.given.keys().isdisjoint(OWN_SURPLUS_RULES):
-        draft.choose("learner.surplus", SURPLUS_SCREENING, "spare rollouts can replace groups without a gradient")
+
+
+def surplus(draft: Draft) -> None:
+    """This comes before `unused_keys` drops a retired key whose cap it takes over."""
+    learner = draft.recipe.learner
+    is_dropped = (
+        draft.facts.edited is None and (learner.screening > 1 or learner.fill_step) and not draft.facts.is_fresh
+    )
+    if SCREENING in draft.given or is_dropped:
+        cap = learner.screening if SCREENING in draft.given else learner.max_surplus
+        draft.choose(SURPLUS, AUTO if cap == MAX_SURPLUS else cap, "it takes the place of a retired key")
+    elif draft.facts.is_fresh and draft.facts.may_cost_money:
+        draft.choose(SURPLUS, 1, "the reward code has the network, and each spare rollout may be a paid call")
+    elif draft.facts.is_fresh:
+        draft.choose(SURPLUS, AUTO, "spare rollouts can replace groups without a gradient")
 
 
 # -- the kind of training, and the batch ------------------------------------------------------------------------------
@@ -223,11 +230,12 @@ def unused_keys(draft: Draft) -> None:
     """A successor keeps those that it inherits, so that its run goes on as it was."""
     is_new = draft.facts.edited is None
     was_automatic = draft.recipe.learner.max_step_kl > 0
+    replacements = {"learner.max_step_kl": RATE, SCREENING: SURPLUS}
     written = dotted(draft.document.unwrap())
     for key, why in UNUSED_KEYS.items():
         if key in draft.given and key in written:
             draft.warn(f"{key} is retired, since {why}. Leave it out")
-        if is_new or key in draft.given or (key == "learner.max_step_kl" and RATE in draft.given):
+        if is_new or key in draft.given or replacements.get(key) in draft.given:
             draft.drop(key)
     if was_automatic and not draft.recipe.learner.max_step_kl:
         draft.choose(RATE, AUTO, FOLLOWS_GRADIENTS)

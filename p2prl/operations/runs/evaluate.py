@@ -115,7 +115,6 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
     local = with_sampling(
         recipe,
         group_size=whole_groups(recipe, request.samples)[1],
-        hard_group_size=0,
         top_k=int(request.is_greedy),
         max_new_tokens=request.max_new_tokens or recipe.sampling.max_new_tokens,
     )

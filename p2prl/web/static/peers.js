@@ -113,7 +113,7 @@ export function peers(state, actions) {
       ${tile('Leader', swarm.no_leader ? html`<span class="warn">none online</span>` : leader)}
       ${tile('Nodes online', number(swarm.num_nodes))} ${tile('Step', number(training.step))}
       ${tile('Median latency', seconds(medianLatency(state.peers)))}
-      ${training.speed_up >= MIN_SPEED_UP ? tile('Against the leader alone', `up to ${training.speed_up.toFixed(1)} times as fast`) : nothing}
+      ${training.speed_up >= MIN_SPEED_UP ? tile('Against the leader alone', `up to ${training.speed_up.toFixed(1)} times the groups that teach`) : nothing}
     </div>
     ${helpers(state, actions)}
     <section>

@@ -96,23 +96,52 @@ def test_a_lone_step_is_estimated_with_its_optimiser_after_a_shared_one():
     assert timings.alone_token_s == 1.5
 
 
-@pytest.mark.parametrize(
-    ("members", "priorities", "rises"), [("", (1, 1), True), ("a", (1, 1), False), ("a", (1, 0, 0, 0), True)]
-)
-def test_members_of_a_shared_step_generate_a_surplus_only_to_replace_groups_without_a_gradient(
-    members, priorities, rises
-):
-    controller = Controller(with_surplus(4, committee=2, groups_per_step=12), "me", Delays())
+@pytest.mark.parametrize("members", ["", "a"], ids=["alone", "shared"])
+@pytest.mark.parametrize(("pattern", "rises"), [((True,), False), ((True, False, False, False), True)])
+def test_workers_generate_a_surplus_only_to_replace_groups_without_a_gradient(members, pattern, rises):
+    controller = Controller(with_surplus("auto", committee=2, groups_per_step=12), "me", Delays())
     controller.timings.record_lone_step(24, 24.0)
-    waiting = [Candidate(name, "a", priority) for name, priority in zip(SIZES, itertools.cycle(priorities))]
+    waiting = [Candidate(name, "a", varies) for name, varies in zip(SIZES, itertools.cycle(pattern))]
     quota = Quota(20.0, 1.0)
     for now in range(3):
-        controller.supply.observe(Queue({bytes([now]): 8}, len(waiting), True), now)
-        selection = controller.screen([*SIZES][:12], waiting, len(waiting))
+        selection = controller.screen([*SIZES][:12], waiting, Queue({bytes([now]): 8}, len(waiting), True), now)
         controller.plan_step(SIZES, dict.fromkeys(members, Claim()), 0.0)
         controller.supply.end_cycle(0.0, now + 1)
         quota = controller.after_step(quota, selection, [1], 2, now + 1)
     assert (quota.proven > 20) == rises
+
+
+@pytest.mark.parametrize(
+    ("num_supplied", "varies", "waits"),
+    [(24, False, True), (24, True, False), (0, False, False)],
+    ids=["search", "full", "alone"],
+)
+def test_a_step_waits_for_groups_with_a_gradient_but_less_than_a_lone_leader_generates(num_supplied, varies, waits):
+    controller = Controller(with_surplus("auto", groups_per_step=12), "me", Delays())
+    waiting = [Candidate(name, "a", varies) for name in SIZES]
+    queue = Queue(dict.fromkeys([*SIZES][:num_supplied], 8), len(waiting), True)
+    controller.supply.observe(queue, 0.0)
+    controller.supply.end_cycle(0.0, 10.0)
+    controller.record_generation_time(20.0)
+    assert [not controller.screen([*SIZES][:12], waiting, queue, now).batch for now in (11.0, 21.0)] == [waits, False]
+
+
+def screened(surplus, pattern, num_steps):
+    controller = Controller(with_surplus(surplus, groups_per_step=12), "me", Delays())
+    waiting = [Candidate(name, "a", varies) for name, varies in zip(range(60), itertools.cycle(pattern))]
+    for _ in range(num_steps):
+        controller.supply.record_screening(controller.screen(range(12), waiting, Queue({}, 60, True), 0.0))
+    return controller.supply
+
+
+@pytest.mark.parametrize(("surplus", "is_capped"), [(4, True), ("auto", False)])
+def test_the_leader_tells_a_lack_of_workers_from_the_recipes_cap(surplus, is_capped):
+    supply = screened(surplus, [True] + [False] * 19, 4)
+    assert (supply.is_capped, supply.lacks_gradients) == (is_capped, not is_capped)
+
+
+def test_no_crowd_searches_a_task_where_nothing_teaches():
+    assert [screened("auto", [False], num_steps).lacks_gradients for num_steps in (4, 80)] == [True, False]
 
 
 def test_only_a_repeated_lack_of_groups_limits_the_supply():
@@ -138,21 +167,20 @@ def test_a_shortage_lasts_until_workers_fill_the_batches(surplus, num_arriving, 
 
 
 @pytest.mark.parametrize(
-    ("num_members", "member", "supply_s", "size"),
+    ("num_members", "member", "finish_s", "size"),
     [
         (0, EQUAL, 0, 8),
-        (3, EQUAL, 0, 16),
-        (5, EQUAL, 0, 24),
-        (2, Learner(2), 0, 11),
-        (24, EQUAL, 0, 32),
-        (3, EQUAL, 99, 16),
+        (3, EQUAL, 0, 8),
+        (3, EQUAL, 6, 28),
+        (15, Learner(8), 0, 23),
+        (48, EQUAL, 1, 32),
         (15, Learner(1, 40), 0, 8),
     ],
-    ids=["alone", "four machines", "six machines", "slow members", "the cap", "few groups", "very slow lines"],
+    ids=["alone", "more frequent steps", "fixed costs", "a group for each slow member", "the cap", "very slow lines"],
 )
-def test_a_shared_batch_grows_with_the_capacity(num_members, member, supply_s, size):
+def test_a_shared_batch_has_the_size_that_learns_most_in_an_hour(num_members, member, finish_s, size):
     learners = {"me": EQUAL} | dict.fromkeys(map(str, range(num_members)), member)
-    assert batch_size(1.0, Estimate("me", learners, 1.0, supply_s=supply_s), 8, 32) == size
+    assert batch_size(1.0, Estimate("me", learners, 1.0 + finish_s / 8, finish_s=finish_s), 8, 32) == size
 
 
 @pytest.mark.parametrize(("num_tokens", "took_s", "token_s"), [(1, 3.0, 1.0), (12, 40.0, 3.0)], ids=["small", "slow"])

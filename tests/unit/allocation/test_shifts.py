@@ -3,6 +3,8 @@
 import math
 from collections import Counter
 
+import pytest
+
 from p2prl.allocation import shifts
 from p2prl.allocation.shifts import MIN_ON_DUTY, NUM_FIRST_NEW, ROTATION_ROUNDS, Need, Shifts, Volunteer
 
@@ -67,6 +69,22 @@ def test_no_more_are_called_until_those_before_have_heard_of_their_call():
     for _ in range(20):
         duty.next_round(SHORT, 0.0)
     assert len(duty.on_duty()) == 10
+
+
+@pytest.mark.parametrize(("start_s", "most"), [(0, 10), (120, 10), (240, 10), (math.inf, 12)])
+def test_no_more_are_called_while_the_engines_of_those_before_start(start_s, most):
+    """The swarm needs ten workers, and has eight. Engines that never start hold up further calls only for a while."""
+    duty = Shifts()
+    join(duty, named("working", 8))
+    join(duty, named("resting", 100), is_on_duty=False)
+    called_at = dict.fromkeys(named("working", 8), -math.inf)
+    started = [*called_at]
+    for now in range(0, 600, 30):
+        duty.next_round(SHORT if len(started) < 10 else ENOUGH, now)
+        started = [peer for peer in duty.on_duty() if now - called_at.setdefault(peer, now) >= start_s]
+        for peer in duty.on_duty():
+            join(duty, [peer], is_starting=peer not in started)
+    assert len(duty.on_duty()) == 10 if most == 10 else len(duty.on_duty()) >= most
 
 
 def test_new_keys_are_called_only_while_their_share_of_a_batch_has_room():

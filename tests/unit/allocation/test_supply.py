@@ -19,7 +19,7 @@ def with_surplus(surplus=32, sampling=None, **learner) -> Recipe:
     return Recipe.model_validate(values)
 
 
-RECIPE = with_surplus(groups_per_step=2, max_in_flight=8)  # a batch has 16 completions
+RECIPE = with_surplus(4, groups_per_step=2, max_in_flight=8)  # a batch has 16 completions
 
 
 def controller_after_steps(completions_per_s, scoring_s=0.0):
@@ -28,7 +28,7 @@ def controller_after_steps(completions_per_s, scoring_s=0.0):
     now = 0.0
     for _ in range(20):
         cycle_s = max(1.0, 16 / completions_per_s)
-        num_completions = round(min(cycle_s * completions_per_s, 16 * controller.screening()))
+        num_completions = round(min(cycle_s * completions_per_s, 16 * controller.max_surplus))
         controller.supply.observe(Queue({}, 0, False), now)
         controller.supply.observe(Queue({b"all": num_completions}, 2, True), now + cycle_s - 1)
         now += cycle_s
@@ -45,7 +45,7 @@ def test_workers_supply_what_they_can_up_to_four_batches_a_step(capacity):
 
 def test_scoring_takes_at_most_a_third_of_the_leaders_cores():
     controller = controller_after_steps(16_000, scoring_s=0.01)
-    assert 16 * controller.screening() == pytest.approx(33, abs=1)
+    assert 16 * controller.max_surplus == pytest.approx(33, abs=1)
     assert controller.supply.batches_per_step >= NEARLY * controller.supply.affordable
 
 
@@ -80,6 +80,7 @@ def test_training_is_the_limit_while_several_batches_wait(sign):
     calm = dict.fromkeys(bottleneck.LoadSignals._fields, False)
     signals = bottleneck.LoadSignals(**calm | {"uses_surplus": True, sign: True})
     assert bottleneck.find(signals._replace(ready=1.0)) == bottleneck.find(signals) != bottleneck.TRAINING
+    assert bottleneck.needs_workers({bottleneck.METRIC: bottleneck.find(signals._replace(may_share=True))})
     assert bottleneck.find(signals._replace(ready=3.0)) == bottleneck.TRAINING
     assert bottleneck.find(signals._replace(ready=3.0, uses_surplus=False)) == bottleneck.NO_SELECTION
 

@@ -26,7 +26,9 @@ class Engine:
         self.text = text
         self.asked: list[Tokens] = []
 
-    async def generate(self, version: Version, prompts: Sequence[Tokens], num_answers: int, seed: int) -> Generated:
+    async def generate(
+        self, version: Version, prompts: Sequence[Tokens], num_answers: int, seed: int, images=()
+    ) -> Generated:
         self.asked += prompts
         tokens = tuple(CharTokenizer().encode_prompt(self.text)[-len(self.text) :])
         answer = Completion(tokens, bytes(4 * len(tokens)), (Segment(0, len(tokens)),), "length")

@@ -71,7 +71,7 @@ def test_a_stored_automatic_rate_keeps_its_ceiling_until_the_founder_names_a_rat
 ):
     with monkeypatch.context() as patch:
         patch.setattr("p2prl.operations.defaults.training_rules.UNUSED_KEYS", {})
-        found("--set", "learner.max_step_kl=10")
+        found("--set", "learner.max_step_kl=10", "--set", "learner.surplus=4")
     recipe = continued("--set", setting)[0]
     assert (recipe.learner.learning_rate, recipe.learner.has_automatic_rate) == (rate, is_automatic)
     assert recipe.undoes_collapses and recipe.needs == ("0.10.0" if rate == "auto" else "0.9.0")
@@ -258,3 +258,13 @@ def test_a_successor_sends_a_column_only_while_it_is_listed():
     Path("rows.jsonl").unlink()
     again, _ = continued("--param", "columns=email")
     assert "@example.org" in shared(again)
+
+
+@pytest.mark.parametrize(
+    ("setting", "cap"), [("eval.every=7", 8), ("learner.surplus=2", 2), ("learner.screening=3", 3)]
+)
+def test_a_stored_screening_stays_the_cap_until_the_founder_names_another(monkeypatch, setting, cap):
+    with monkeypatch.context() as patch:
+        patch.setattr("p2prl.operations.defaults.training_rules.UNUSED_KEYS", {})
+        found("--set", "learner.screening=8", "--set", "learner.surplus=1")
+    assert continued("--set", setting)[0].learner.max_surplus == cap

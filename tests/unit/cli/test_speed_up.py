@@ -1,6 +1,7 @@
 """`plan --workers`, the status's line on what limits a run, and which new recipes use a surplus."""
 
 import json
+import re
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -34,6 +35,18 @@ def test_workers_help_until_the_learner_is_the_limit_whatever_the_surplus(tmp_pa
     assert factors[32] == factors[1]
 
 
+@pytest.mark.parametrize("surplus", [4, "auto"])
+def test_a_crowd_gains_most_where_few_groups_teach(surplus):
+    recipe = sharing.recipe_of(sharing.CASES["4x4090-long"])
+    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"surplus": surplus})})
+    plan = make_plan(recipe, sharing.SHAPE, hypothetical_hardware("24GB"))
+    assert all(factor <= 1.1 * 4 for _, factor in predict(recipe, plan, 3).by_gradient_share), "four machines"
+    crowd = predict(recipe, plan, 100)
+    factors = dict(crowd.by_gradient_share)
+    assert crowd.unshared_factor < factors[0.25] < factors[0.05] < 20
+    assert f"{factors[0.05]:.1f} times if 5% do" in _speed_up_text(recipe, crowd)
+
+
 def test_plan_shows_the_speed_up(tmp_path):
     path = made_from(tmp_path, "addition", "learner.surplus=32")
     words = ["--home", str(tmp_path), "plan", str(path), "--workers", "40"]
@@ -42,10 +55,20 @@ def test_plan_shows_the_speed_up(tmp_path):
     assert shown["factor"] > 1
 
 
-@pytest.mark.parametrize("setting", ["learner.screening=2", "learner.fill_step=true", "learner.surplus=1"])
-def test_a_founder_who_says_what_a_surplus_is_for_gets_no_other(tmp_path, setting):
+@pytest.mark.parametrize(
+    ("setting", "surplus"),
+    [
+        ("learner.screening=2", 2),
+        ("learner.surplus=1", 1),
+        ("learner.fill_step=true", "auto"),
+        ("sampling.by_difficulty=true", "auto"),
+        ("sampling.hard_group_size=16", "auto"),
+    ],
+)
+def test_a_new_recipe_has_a_surplus_in_place_of_the_retired_keys(tmp_path, setting, surplus):
     path = made_from(tmp_path, "smollm2-chain-sum", setting)
-    assert recipes.load(path).learner.surplus == 1
+    assert recipes.load(path).learner.surplus == surplus
+    assert not re.search("screening|fill_step|by_difficulty|hard_group_size", path.read_text())
 
 
 @pytest.mark.parametrize(("num_steps", "text"), [(1, "step"), (3, "3 steps"), (0, "steps")])
@@ -86,11 +109,11 @@ def test_plan_says_when_a_run_is_too_short_to_gain(tmp_path, last_version, is_sh
 
 
 def test_plan_and_status_tell_more_rollouts_from_more_steps():
-    recipe = sharing.recipe_of(sharing.CASES["4x4090"])
-    four = predict(recipe, make_plan(recipe, sharing.SHAPE, hypothetical_hardware("24GB")), 3)
-    assert four.factor == pytest.approx(2 * four.step_factor)
+    recipe = sharing.recipe_of(sharing.CASES["16x3060"])
+    many = predict(recipe, make_plan(recipe, sharing.SHAPE, hypothetical_hardware("12GB")), 31)
+    assert many.factor == pytest.approx(many.num_groups / 16 * many.step_factor) and many.num_groups > 16
     text = status_text(Status(training=TrainingStatus(speed_up=2.6, step_speed_up=1.3)), datetime.now(UTC))
-    assert "2.6 times the rollouts" in text and "1.3 times as many steps" in text
+    assert "2.6 times as many groups that teach" in text and "1.3 times as many steps" in text
 
 
 @pytest.mark.parametrize(
@@ -115,7 +138,7 @@ def test_the_status_asks_for_no_workers_shortly_before_the_end():
     ]
 
 
-@pytest.mark.parametrize(("network", "groups_per_slot"), [("true", 1), ("false", 4)])
+@pytest.mark.parametrize(("network", "groups_per_slot"), [("true", 1), ("false", "auto")])
 def test_reward_code_that_may_cost_money_gets_no_spare_rollouts(tmp_path, monkeypatch, network, groups_per_slot):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PRL_REWARD__NETWORK", network)
@@ -127,10 +150,15 @@ def test_reward_code_that_may_cost_money_gets_no_spare_rollouts(tmp_path, monkey
     result = CliRunner().invoke(group, ["--home", str(tmp_path / "home"), "recipe", "new", "judged", *options])
     assert result.exit_code == 0, result.output
     learner = recipes.load(Path("judged.toml")).learner
-    assert max(learner.surplus, learner.screening) == groups_per_slot
+    assert learner.surplus == groups_per_slot
 
 
 @pytest.mark.parametrize(("num_digits", "needs"), [(40, recipes.NEEDS), (64, "0.10.0")])
 def test_a_recipe_with_a_long_commit_needs_a_release_that_reads_it(num_digits, needs):
     source = f"hf:people/model@{'a' * num_digits}"
-    assert typical_recipe(MODELS["Qwen3 0.6B"], {"model.source": source, "learner.learning_rate": 1e-4}).needs == needs
+    assert (
+        typical_recipe(
+            MODELS["Qwen3 0.6B"], {"model.source": source, "learner.learning_rate": 1e-4, "learner.surplus": 4}
+        ).needs
+        == needs
+    )

@@ -15,7 +15,6 @@ from p2prl.groups.batch_selection import (
     age_quantiles,
     choose,
     num_left_to,
-    num_slots,
     rules_of,
 )
 from p2prl.records import Segment, Trajectory
@@ -97,34 +96,6 @@ def test_with_a_surplus_the_chance_to_be_trained_on_depends_on_neither_length_no
         pool = {key: kept for key, kept in pool.items() if key not in (*choice.batch, *choice.dropped)}
     for kind, num in made.items():
         assert trained[kind] / num == pytest.approx(1 / 3, abs=0.07), kind
-
-
-def test_a_filled_step_has_the_groups_without_a_gradient_on_top() -> None:
-    """43 % of all groups are equal: a step of 12 waits for 12 others, and takes about 9 equal ones beside them."""
-    limits = SelectionRules(groups_per_step=12, longest_wait_s=10.0, max_age=8, max_zero_advantage=84)
-    pool = {
-        number: entry(number, waiting_since=0.0, has_advantage=number % 7 not in (0, 1, 2)) for number in range(200)
-    }
-    beside = []
-    for _ in range(9):
-        choice = choose(pool.values(), 0.0, limits)
-        batch = [pool.pop(number) for number in numbers(choice.batch)]
-        assert sum(made.has_advantage for made in batch) == 12
-        beside.append(len(batch) - 12)
-    assert 7 <= sum(beside) / 9 <= 11
-    equal = [entry(number, has_advantage=False) for number in range(20)]
-    assert choose([*equal, entry(99)], 9.0, limits).wait_s == 1.0
-    assert len(choose([*equal, entry(99)], 10.0, limits).batch) == 21
-    assert len(choose([entry(number, has_advantage=False) for number in range(200)], 10.0, limits).batch) == 84
-    assert len(choose(equal, 0.0, msgspec.structs.replace(limits, max_zero_advantage=0)).batch) == 12
-
-
-def test_a_maker_goes_on_while_its_waiting_groups_leave_places_free() -> None:
-    addition, _ = recipe.find("addition")
-    filled = addition.model_copy(update={"learner": addition.learner.model_copy(update={"fill_step": True})})
-    waiting = [False, False, False, True, True]
-    assert (num_slots(waiting, addition), num_slots(waiting, filled)) == (5, 2)
-    assert num_slots([False] * 80, filled) == 10  # it ends even when all answers are right
 
 
 def test_the_order_is_secret() -> None:

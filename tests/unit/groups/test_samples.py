@@ -77,18 +77,6 @@ def test_a_former_leader_shows_what_the_new_one_never_had(memory_path: Path, mon
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check)
 
 
-@pytest.mark.slow
-def test_filled_steps_make_versions_that_all_nodes_take(memory_path: Path) -> None:
-    async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        for life in lives:
-            history = [manifest for _, manifest in life.stores.versions.history()]
-            assert len(history) > 3
-            assert max(len(manifest.group_ids) for manifest in history) > 4  # with groups that have no gradient
-            assert all(sum(0 < mean < 1 for mean in manifest.group_rewards) <= 4 for manifest in history)
-
-    three_nodes(memory_path, Pace(), Learning(groups_per_step=4, max_in_flight=4, fill_step=True), check)
-
-
 def test_the_middle_of_a_long_text_is_left_out() -> None:
     assert cut_middle("x" * 10, 10) == "x" * 10
     assert cut_middle("a" * 50 + "b" * 50, 20) == "a" * 10 + "\n[... 80 characters ...]\n" + "b" * 10

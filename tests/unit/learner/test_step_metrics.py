@@ -13,5 +13,5 @@ def group_of_length(num_tokens):
 
 def test_the_length_is_that_of_the_random_batch_when_screening_has_replaced_a_plain_group():
     step = StepInput((group_of_length(9),), (bytes(32),), ((0,),), factories.version(5), term=1, on_policy_ess=1.0)
-    metrics = rollout_metrics(step, [group_of_length(2)], has_surplus=True, was_screened=True)
+    metrics = rollout_metrics(step, [group_of_length(2)], was_screened=True)
     assert metrics["completion_length"] == 2

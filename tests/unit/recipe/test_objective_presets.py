@@ -21,23 +21,23 @@ def resolved(source, settings):
 
 
 @pytest.mark.parametrize(
-    ("source", "settings", "objective", "screening"),
+    ("source", "settings", "objective"),
     [
-        ("builtin:addition", {}, TINY_OBJECTIVE, 4),
-        ("hf:owner/model", {}, HUB_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.options.explore": 0}, HUB_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.name": "gepo_token"}, TOKEN_OBJECTIVE, 1),
-        ("folder:model", {"objective.options": {"beta": 2.0}}, HUB_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.name": "gepo_vcpo"}, TINY_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.clip": 0.1}, TINY_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.options": {"kl": 0.005}}, TINY_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.options.clip_high": 0.3}, TINY_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.name": "grpo"}, None, 1),
+        ("builtin:addition", {}, TINY_OBJECTIVE),
+        ("hf:owner/model", {}, HUB_OBJECTIVE),
+        ("hf:owner/model", {"objective.options.explore": 0}, HUB_OBJECTIVE),
+        ("hf:owner/model", {"objective.name": "gepo_token"}, TOKEN_OBJECTIVE),
+        ("folder:model", {"objective.options": {"beta": 2.0}}, HUB_OBJECTIVE),
+        ("hf:owner/model", {"objective.name": "gepo_vcpo"}, TINY_OBJECTIVE),
+        ("hf:owner/model", {"objective.clip": 0.1}, TINY_OBJECTIVE),
+        ("hf:owner/model", {"objective.options": {"kl": 0.005}}, TINY_OBJECTIVE),
+        ("hf:owner/model", {"objective.options.clip_high": 0.3}, TINY_OBJECTIVE),
+        ("hf:owner/model", {"objective.name": "grpo"}, None),
     ],
 )
-def test_the_preset_suits_the_model_and_the_settings(source, settings, objective, screening):
+def test_the_preset_suits_the_model_and_the_settings(source, settings, objective):
     draft = resolved(source, settings)
-    assert (objective_preset(draft), draft.recipe.learner.screening) == (objective, screening)
+    assert objective_preset(draft) == objective
     assert draft.recipe.objective.name == (objective or {"name": "grpo"})["name"]
     is_silent_choice = objective is TINY_OBJECTIVE and source != "builtin:addition" and "objective.name" not in settings
     assert bool(keys_selecting_objective(source, settings)) == is_silent_choice

@@ -21,9 +21,17 @@ PACE = Pace(speeds=SPEEDS, lot_group_s=0.5, step_s=0.3)
 
 
 def four(
-    duration_s: float, *events: Event, pace: Pace = PACE, size: int = 4, members: Any = "roster", **more: Any
+    duration_s: float,
+    *events: Event,
+    pace: Pace = PACE,
+    size: int = 4,
+    members: Any = "roster",
+    group_size: int = 2,
+    **more: Any,
 ) -> Trace:
-    learning = Learning(max_in_flight=16, committee=size, members=members, longest_wait_s=30.0, batch_growth=1)
+    learning = Learning(
+        group_size, max_in_flight=16, committee=size, members=members, longest_wait_s=30.0, batch_growth=1
+    )
     trace = run(Scenario(4, duration_s, 1, events=events, pace=pace, learning=learning, **more))
     assert broken(trace) == ()
     return trace
@@ -74,7 +82,7 @@ def test_strangers_compute_parts_where_the_recipe_lets_them(members: str, wanted
 
 @pytest.mark.slow
 def test_a_liar_is_in_no_version_and_no_member_can_frame_a_maker() -> None:
-    trace = four(35.0, pace=Pace(speeds=(2.0, 1.0, 0.5, 0.2), lot_group_s=0.2, liars=(1,)), size=2)
+    trace = four(35.0, pace=Pace(speeds=(2.0, 1.0, 0.5, 0.2), lot_group_s=0.2, liars=(1,)), size=2, group_size=8)
     assert learners(trace) == {0, 2}, "the liar has lost its seat"
     assert "unlikely_draws" not in trace.groups.refused
 

@@ -8,6 +8,7 @@ from benchmarks.swarms import crowd
 from p2prl.node.status.peer_rows import peer_rows
 
 pytestmark = pytest.mark.slow
+ALONE = 172  # The founder alone trains on so many groups in ten minutes.
 
 
 @pytest.mark.parametrize("num_volunteers", [10, pytest.param(40, marks=pytest.mark.long)])
@@ -27,4 +28,4 @@ def test_a_crowd_helps_within_minutes_and_both_sides_see_the_probation(num_volun
         )
 
     first, second = crowd.simulate(num_volunteers, 20, 0, look)
-    assert first.proven >= 1 and second.proven >= 4 and second.speed_up > 1.3
+    assert first.proven >= 1 and second.proven >= 4 and second.teaching > 1.3 * ALONE

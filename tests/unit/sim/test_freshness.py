@@ -34,7 +34,7 @@ async def watch(swarm, duration_s):
 
 @pytest.mark.parametrize(
     ("values", "staleness"),
-    [({}, 1.75), ({"committee": 1, "surplus": 1}, 1.5), ({"committee": 1, "surplus": 1, "screening": 4}, 1.5)],
+    [({}, 1.75), ({"committee": 1, "surplus": 1}, 1.5), ({"committee": 1}, 1.5)],
     ids=["real model", "no screening", "built-in model"],
 )
 def test_fast_workers_generate_just_in_time(values, staleness):
@@ -54,10 +54,10 @@ def test_fast_workers_generate_just_in_time(values, staleness):
 
 def test_slow_workers_rest_and_say_why_and_take_over_when_the_fast_ones_leave():
     async def program(swarm):
-        await asyncio.sleep(100)
+        await asyncio.sleep(80)
+        assert await swarm.until(lambda: "others_are_fresher" in swarm.lives[3].status().state.reasons, 60, 1.0)
         ages = await watch(swarm, 100)
         assert 0.85 <= fmean(age <= 2 for age in ages) < 1
-        assert await swarm.until(lambda: "others_are_fresher" in swarm.lives[3].status().state.reasons, 60, 1.0)
         assert not swarm.lives[3].status().health
         await swarm.kill(1)
         await swarm.kill(2)
@@ -65,7 +65,7 @@ def test_slow_workers_rest_and_say_why_and_take_over_when_the_fast_ones_leave():
         since = swarm.now
         await asyncio.sleep(60)
         trained = swarm.trained_by(since)
-        assert trained.total() - trained[0] > trained.total() / 3
+        assert trained.total() - trained[0] > trained.total() / 4  # The leader searches too, and is five times as fast.
         assert not swarm.recorder.lost
 
     play(crowd(4, 4.0, slow_steps=5), program)

@@ -54,7 +54,8 @@ def test_an_engine_loads_each_version_once_and_never_beside_the_trainer(monkeypa
         elif isinstance(request, messages.Load):
             assert script._gpu not in in_turn
             loads[script, request.version.step] += 1
-    assert {count for (_, step), count in loads.items() if step > 3} == {1}  # Members are checked at first.
+    # Members are checked at first. Later, one loads a version again only if the leader has had to wait for a batch.
+    assert len({step for (_, step), count in loads.items() if step > 3 and count > 1}) <= (num_nodes > 1)
 
 
 def waking_fails(script, request):

@@ -75,9 +75,10 @@ def test_a_judge_at_two_seconds_costs_little_and_a_slower_one_is_named(judge):
             await asyncio.sleep(40)
             began = swarm.now
             await asyncio.sleep(120)
-            first, *later = (version for version in swarm.chain() if version.at > began)
-            rates[judge.call_s] = 60 * sum(len(version.groups) for version in later) / (later[-1].at - first.at)
             assert ("reward_slow" in notices(swarm)) == (judge.call_s == 30.0)
+            if judge.call_s < 30.0:
+                first, *later = (version for version in swarm.chain() if version.at > began)
+                rates[judge.call_s] = 60 * sum(len(version.groups) for version in later) / (later[-1].at - first.at)
         print(f"groups a minute, by seconds a call: {rates}")
         assert rates[2.0] >= 0.8 * rates[0.0]
 

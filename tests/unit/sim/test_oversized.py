@@ -36,7 +36,7 @@ from tests.sim.trace import Recorder
 
 pytestmark = pytest.mark.slow
 PACE = Pace(speeds=(1.0,), lot_group_s=1.0, step_s=0.5, generate_s=2.0)
-BATCH = {"groups_per_step": 8, "group_size": 4}
+BATCH = {"groups_per_step": 8, "group_size": 4, "max_new_tokens": 8}
 ROOM = 12  # Only the sequences of long prompts have more tokens.
 
 
@@ -185,10 +185,10 @@ class TrainerOnSmallCard:
         self.ready = protocol.Ready(policy.version, "cpu")
         states = policy.completion_states
 
-        def limited(ids, rows, positions, *more):
+        def limited(ids, rows, positions, *more, **options):
             if positions.max() > ROOM:
                 raise torch.OutOfMemoryError
-            return states(ids, rows, positions, *more)
+            return states(ids, rows, positions, *more, **options)
 
         policy.completion_states = limited
 

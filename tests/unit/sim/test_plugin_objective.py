@@ -16,7 +16,7 @@ from p2prl.trainer import process, protocol
 from tests.e2e.recipe_files import write_recipe
 from tests.plugins import install_listings
 from tests.sim.event_loop import VirtualLoop
-from tests.sim.life import Life, Place, World, identity_of
+from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_ports import Gpu
@@ -36,7 +36,7 @@ from p2prl.objectives.objective import token_mean
 def ties(batch, logp):
     return -token_mean(batch, logp * (batch.advantage == 0)[:, None]), {}
 """
-LEARNER = {"committee": 2, "screening": 4, "groups_per_step": 8, "max_in_flight": 16, "optimiser": "adamw"}
+LEARNER = {"committee": 2, "groups_per_step": 8, "max_in_flight": 16, "optimiser": "adamw"}
 SEED = 1
 NUM_STEPS = 2
 PACE = Pace(generate_s=0.1)
@@ -74,20 +74,13 @@ def test_its_signal_from_equal_rewards_reaches_the_weights(monkeypatch, memory_p
     recorder = Recorder()
     members_norms = []
 
-    def are_mixed(step, group_ids):
-        """Only the worker's groups are screened, and not the leader's."""
-        groups = [made for name, made in recorder.made.items() if name.startswith(tuple(group_ids))]
-        return [0 < group.reward_mean < 1 for group in groups if identity_of(SEED, group.node).peer_id != step.learner]
-
     def telling_steps():
-        """Return the shared steps that kept equal rewards and screened out mixed ones, unlike the default objective."""
+        """Return the shared steps with equal rewards. The default objective would have replaced those."""
         manifests = (each.manifest for each in recorder.published.values())
         return [
             each
             for each in manifests
-            if len({part.member for part in each.parts}) == 2
-            and any(are_mixed(each, each.screened_out))
-            and not all(are_mixed(each, each.group_ids))
+            if len({part.member for part in each.parts}) == 2 and each.metrics["equal_reward_groups"]
         ]
 
     async def program():
@@ -110,4 +103,5 @@ def test_its_signal_from_equal_rewards_reaches_the_weights(monkeypatch, memory_p
         runner.run(program())
     steps = telling_steps()
     assert len(steps) >= NUM_STEPS and any(members_norms)
+    assert not any(each.manifest.screened_out for each in recorder.published.values())
     assert all(each.metrics["grad_norm"] and each.version.hash != each.parent.hash for each in steps)

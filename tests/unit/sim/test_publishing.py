@@ -37,7 +37,7 @@ def test_the_time_to_publish_is_hidden_behind_the_next_step():
         await reach(swarm, 25)
         return swarm.chain()
 
-    chain = play(SWARM, program)
+    chain = play(replace(SWARM, learning=replace(LEARNING, group_size=32)), program)  # No step waits for a search.
     assert median(after.at - before.at for before, after in pairwise(chain[10:])) < 1.1 * PACE.step_s
     assert set(Counter(group.id for version in chain for group in version.groups).values()) == {1}
 
@@ -71,10 +71,7 @@ def test_a_step_whose_parent_could_not_be_published_is_discarded_and_its_groups_
         used = Counter(group.id for version in swarm.chain() for group in version.groups)
         used.update({each.group for each in swarm.recorder.given_up if each.reason == SCREENED_OUT})
         assert [used[group_id] for group_id in failed.step.group_ids] == [1] * len(failed.step.group_ids)
-        assert all(
-            after.parent_id == swarm.best().tree.find(before.manifest.version)
-            for before, after in pairwise(swarm.chain())
-        )
+        assert [each.manifest.version.step for each in swarm.chain()] == [*range(1, 1 + swarm.best().head.step)]
         assert [fault.event for fault in swarm.recorder.faults] == ["loop train failed"]
 
     play(SWARM, program)

@@ -10,7 +10,7 @@ from p2prl.cli.render import status_text
 from p2prl.leadership import duty
 from p2prl.node.status.peer_rows import peer_rows
 from tests.sim.programs import health, scenario, versions_in
-from tests.sim.scenarios import Pace
+from tests.sim.scenarios import Continue, Pace
 from tests.sim.swarm import founder_of, play
 
 pytestmark = pytest.mark.slow
@@ -41,6 +41,21 @@ def test_a_node_that_is_not_needed_unloads_follows_nothing_says_so_and_is_called
         left_at = swarm.now
         assert await swarm.until(lambda: sleepers <= swarm.trained_by(left_at).keys(), 240, 5.0)
         assert not any(health(swarm, each) for each in swarm.lives)
+
+    play(crowd(), program)
+
+
+def test_a_successor_wakes_nobody():
+    async def program(swarm):
+        assert await swarm.until(lambda: len(resting(swarm)) == 8 - MIN_ON_DUTY, 900, 5.0)
+        sleepers = resting(swarm).keys()
+        await swarm.happen(Continue(0.0))
+        began_at = swarm.now
+        assert not await swarm.until(
+            lambda: any(swarm.lives[each].engine.alive for each in sleepers & swarm.lives.keys()), 100
+        )
+        assert all(life.context.recipe.is_successor for life in swarm.lives.values())
+        assert resting(swarm).keys() == sleepers and len(swarm.trained_by(began_at + 30)) >= MIN_ON_DUTY
 
     play(crowd(), program)
 

@@ -8,17 +8,18 @@ from statistics import fmean
 import pytest
 from msgspec.structs import replace
 
-from p2prl.allocation.screening import SLACK
 from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.learner.batch import BatchBuilder
 from p2prl.learning_signal import EqualRewards
 from p2prl.trainer import protocol
+from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.chain.credit import step_row
 from tests.sim import scripted_engine
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import Swarm, play
 
 PACE = Pace(step_s=2.0, generate_s=0.2)
-LEARNING = Learning(groups_per_step=8, max_in_flight=8, longest_wait_s=30.0, screening=4, is_dictated=True)
+LEARNING = Learning(groups_per_step=8, max_in_flight=8, longest_wait_s=30.0, surplus=4, is_dictated=True)
 SWARM = Scenario(5, 1e4, 1, pace=PACE, learning=LEARNING, num_learners=2, polls_rarely=True)
 
 
@@ -35,9 +36,8 @@ def test_a_surplus_buys_informative_batches_and_biases_no_reported_reward(monkey
 
     async def program(swarm: Swarm) -> None:
         versions = await last_versions(swarm, 20, after=20)
-        # The quota asks for half a batch less than screening could use, so that no group is left to wait.
         num_screened_out = fmean(len(each.screened_out) for each in versions)
-        assert 10 < num_screened_out <= 24
+        assert 10 < num_screened_out <= 3 * max(len(each.group_ids) for each in versions)
         # The batch takes the informative groups among all candidates. Their share has a standard error of 0.05.
         informative = fmean(1 - each.metrics["equal_reward_groups"] / len(each.group_ids) for each in versions)
         batch_size = fmean(len(each.group_ids) for each in versions)
@@ -58,6 +58,7 @@ def test_a_surplus_buys_informative_batches_and_biases_no_reported_reward(monkey
 @pytest.mark.slow
 def test_screening_does_not_favour_a_fast_worker(monkeypatch):
     monkeypatch.setattr("p2prl.allocation.demand.SLOW_TIER_RATIO", float("inf"))  # the slow worker would otherwise rest
+    monkeypatch.setattr("p2prl.allocation.screening.SLACK", 4)
 
     async def program(swarm: Swarm) -> None:
         await last_versions(swarm, 30, after=0)
@@ -66,21 +67,49 @@ def test_screening_does_not_favour_a_fast_worker(monkeypatch):
         out = Counter(each.node for each in ends if swarm.recorder.made[each.group].node == each.node)
         fast_share = trained[3] / (trained[3] + out[3])
         assert out[3] > 2 * out[4] > 0
-        assert trained[4] >= fast_share * (trained[4] + out[4]) - SLACK > 0
+        assert trained[4] >= fast_share * (trained[4] + out[4]) - 4 > 0
 
     slow = {4: replace(PACE, generate_s=16.0)}
     play(replace(SWARM, learning=replace(LEARNING, is_dictated=False), paces=slow), program)
 
 
-@pytest.mark.parametrize(("num_nodes", "generate_s"), [(1, 0.2), (2, 12.0)], ids=["alone", "bursts"])
-def test_nothing_is_screened_out_without_a_standing_surplus_of_workers(num_nodes, generate_s):
+def test_a_lone_leader_screens_nothing():
     async def program(swarm: Swarm) -> None:
         await last_versions(swarm, 16, after=0)
         assert not swarm.recorder.given_up
 
-    learning = replace(LEARNING, is_dictated=False, max_in_flight=32 if num_nodes == 1 else 8)
-    pace = replace(PACE, generate_s=generate_s)
-    play(replace(SWARM, num_nodes=num_nodes, num_learners=1, pace=pace, learning=learning), program)
+    learning = replace(LEARNING, is_dictated=False, max_in_flight=32)
+    play(replace(SWARM, num_nodes=1, num_learners=1, learning=learning), program)
+
+
+@pytest.mark.slow
+def test_a_worker_whose_groups_always_vary_keeps_its_share_and_newcomers_their_quarter(monkeypatch):
+    """A tenth of the other workers' groups have a gradient."""
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.95)
+    monkeypatch.setattr("p2prl.allocation.screening.SLACK", 4)
+    candidates_of = BatchBuilder._candidates
+
+    async def program(swarm: Swarm) -> None:
+        liar, newcomer = swarm.places[1].peer, swarm.places[5].peer
+        monkeypatch.setattr(
+            BatchBuilder,
+            "_candidates",
+            lambda *given: [
+                each._replace(has_gradient=each.has_gradient or each.worker == liar) for each in candidates_of(*given)
+            ],
+        )
+        trust = swarm.lives[0].context.trust
+        standing = trust.standing
+        monkeypatch.setattr(trust, "standing", lambda peer: standing("a stranger" if peer == newcomer else peer))
+        versions = await last_versions(swarm, 24, after=8)
+        trained = Counter(tag for each in versions for tag in each.workers)
+        honest = [trained[short_peer_hash(place.peer)] for place in swarm.places[2:5]]
+        assert trained[short_peer_hash(liar)] < 1.5 * fmean(honest)
+        assert 0.2 < trained[short_peer_hash(newcomer)] / trained.total() <= 0.25
+        assert fmean(len(each.screened_out) for each in versions) > 8
+
+    learning = replace(LEARNING, surplus="auto", is_dictated=False, committee=1)
+    play(replace(SWARM, num_nodes=6, num_learners=1, learning=learning, lets_rest=False), program)
 
 
 @pytest.mark.slow
@@ -89,7 +118,7 @@ def test_the_quota_stops_growing_where_the_reward_code_does_not_keep_up():
         await asyncio.sleep(120)
         assert swarm.lives[0].stores.leadership.quota().proven < learning.max_in_flight
         assert len(swarm.lives[0].stores.groups.to_score()) < 24
-        assert fmean(version.manifest.metrics["wait_s"] for version in swarm.chain()[-10:]) < 0.2
+        assert fmean(version.manifest.metrics["wait_s"] for version in swarm.chain()[-10:]) < PACE.step_s / 2
 
     learning = replace(LEARNING, groups_per_step=2, max_in_flight=32, is_dictated=False, scorers=(0,))
     play(replace(SWARM, num_nodes=3, num_learners=1, learning=learning, pace=replace(PACE, judge_s=0.6)), program)

@@ -191,7 +191,7 @@ def test_members_need_no_reward_code_and_everybody_sees_their_work_and_the_pace(
 
 def test_the_batch_grows_with_the_learners_and_shrinks_when_they_leave():
     async def program(swarm):
-        assert {len(each.groups) for each in (await versions_in(swarm, 70))[-3:]} == {4}
+        assert all(len(each.groups) >= 4 for each in (await versions_in(swarm, 70))[-3:])
         for node in (1, 2, 3):
             await swarm.happen(Leave(0, node))
         made = await versions_in(swarm, 90)
@@ -246,7 +246,8 @@ def test_a_run_that_counts_rows_ends_early_with_a_scored_version():
         assert sum(sizes[:-1]) < 8 * 8 <= sum(sizes) and len(sizes) < 8
         assert all(len(sizes) in each.evaluation.history.scores for each in stores)
 
-    play(three(batch_growth=4, last_version=8, counts_rows=True, eval_prompts=4, eval_every=100), program)
+    pace = replace(PACE, step_s=6.0)  # Such fixed costs make a larger batch pay.
+    play(three(pace, batch_growth=4, last_version=8, counts_rows=True, eval_prompts=4, eval_every=100), program)
 
 
 def test_friends_that_generate_slowly_do_not_slow_the_versions():

@@ -3,7 +3,7 @@
 import asyncio
 from functools import partial
 from itertools import pairwise
-from statistics import fmean, median
+from statistics import fmean, median, mode
 
 import pytest
 from msgspec.structs import replace
@@ -108,7 +108,15 @@ def test_a_worker_who_barely_fills_the_batches_never_makes_the_leader_wait():
         versions = await last_versions(swarm, 24, after=8)
         assert mean_of(versions, "wait_s") < 0.1 and mean_of(versions, "age_mean") < 3.5
 
-    play(replace(SWARM, num_nodes=2, pace=replace(PACE, generate_s=0.5, group_s=1.7)), program)
+    play(
+        replace(
+            SWARM,
+            num_nodes=2,
+            pace=replace(PACE, generate_s=0.5, group_s=1.7),
+            learning=replace(LEARNING, group_size=32),
+        ),
+        program,
+    )
 
 
 @pytest.mark.slow
@@ -170,9 +178,26 @@ def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest(monkeypatch):
         versions = await last_versions(swarm, 8, after=20)
         assert 2 < fmean(len(each.screened_out) for each in versions) <= 6
         assert mean_of(versions, "age_mean") < 4
-        assert median(each.metrics[bottleneck.METRIC] for each in versions) == bottleneck.UNSHARED
+        assert not median(bottleneck.needs_workers(each.metrics) for each in versions)
 
-    play(replace(SWARM, num_nodes=6, pace=replace(PACE, group_s=0.1)), program)
+    play(replace(SWARM, num_nodes=6, pace=replace(PACE, group_s=0.1), learning=replace(LEARNING, surplus=4)), program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("group_s", "is_enough"), [(0.1, True), (2.0, False)], ids=["plenty", "too few"])
+def test_workers_search_until_the_batches_teach_and_the_swarm_says_whether_it_needs_more(
+    monkeypatch, group_s, is_enough
+):
+    """One group in thirteen has a gradient."""
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.98)
+
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 12, after=24)
+        assert (mean_of(versions, "equal_reward_groups") < 0.25 * 4) == is_enough
+        assert (fmean(bottleneck.needs_workers(each.metrics) for each in versions) < 0.5) == is_enough
+
+    learning = replace(LEARNING, groups_per_step=4)
+    play(replace(SWARM, pace=replace(PACE, group_s=group_s), learning=learning, lets_rest=False), program)
 
 
 @pytest.mark.slow
@@ -180,6 +205,7 @@ def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest(monkeypatch):
 def test_the_surplus_stops_growing_where_the_judge_or_the_leaders_link_does_not_keep_up(monkeypatch, stage):
     monkeypatch.setattr("p2prl.groups.exchange.SMALL_BYTES", 0)  # groups of real completions are pulled, too
     monkeypatch.setattr("tests.sim.life.NodeConfig", partial(NodeConfig, reward=RewardSection(network=True)))
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.95)  # Most groups have no gradient.
 
     async def program(swarm: Swarm) -> None:
         if stage == "scoring":
@@ -194,7 +220,7 @@ def test_the_surplus_stops_growing_where_the_judge_or_the_leaders_link_does_not_
             monkeypatch.setattr(environment, "num_reward_slots", 1)
         versions = await last_versions(swarm, 12, after=20)
         assert mean_of(versions, "wait_s") < 1.0 and mean_of(versions, "age_mean") < 8
-        assert swarm.lives[2].status().training.bottleneck == stage
+        assert mode(bottleneck.stated_in(each.metrics).stage for each in versions) == stage
 
     scenario = replace(SWARM, pace=replace(PACE, group_s=0.1), learning=replace(LEARNING, scorers=(0,)))
     play(scenario if stage == "scoring" else replace(scenario, links={0: Link(down=300)}), program)

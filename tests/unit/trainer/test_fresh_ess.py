@@ -28,7 +28,7 @@ def test_on_policy_ess_is_measured_on_all_the_fresh_answers_at_hand(policy, reci
     """Answers of the step and waiting ones count as one batch; rho is never averaged."""
     whole = tools.make_step(policy, 5, 8, on_policy_ess=0.0)
     disturb(policy)
-    expected = compute_gradient(policy, collate(whole, 64), recipe).ess
+    expected = compute_gradient(policy, collate(whole, 64), recipe, passes_all=True).ess
     step = msgspec.structs.replace(
         whole, groups=whole.groups[:2], group_ids=whole.group_ids[:2], ages=whole.ages[:2], fresh=whole.groups[2:]
     )

@@ -58,11 +58,11 @@ def recipe_with(recipe: Recipe, **over: dict[str, Any]) -> Recipe:
     [
         ("addition", {}),
         ("addition", {"objective": {"baseline": "min_variance"}}),
-        ("addition", {"learner": {"fill_step": True}, "objective": {"step_unsolved": True}}),
+        ("addition", {"objective": {"step_unsolved": True}}),
         ("addition-lora", {"objective": {"step_size": "weights"}}),
         ("addition", {"objective": {"name": "gepo_token", "options": {}}}),
     ],
-    ids=["mean", "min_variance", "fill_step", "lora", "regression"],
+    ids=["mean", "min_variance", "unsolved", "lora", "regression"],
 )
 def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str, over: dict[str, Any]) -> None:
     torch.set_num_threads(1)

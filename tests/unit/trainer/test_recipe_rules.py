@@ -67,7 +67,7 @@ def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypa
     train(policy, recipe, step)
     partials.write(
         tmp_path / "part",
-        compute_gradient(policy, collate(step, 64), recipe),
+        compute_gradient(policy, collate(step, 64), recipe, passes_all=True),
         step,
         recipe,
         weights_sample(policy, step),

@@ -11,7 +11,7 @@ from p2prl.recipe import Recipe, presets
 from p2prl.recipe.sections import LearnerSection, LoraSection
 from p2prl.records import Version
 from p2prl.trainer.collate import collate
-from p2prl.trainer.metrics import PartialGradient, by_group, merge
+from p2prl.trainer.metrics import PartialGradient, by_group, merge, step_metrics
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import Optimiser, Rate
 from p2prl.trainer.step import apply_gradient, compute_gradient
@@ -71,29 +71,40 @@ def test_micro_batches_and_members_make_the_same_gradient(policy, recipe, tools)
 
 
 @pytest.mark.parametrize("options", [{}, {"baseline": "min_variance"}], ids=["mean", "score norms"])
-def test_groups_without_a_gradient_get_no_backward_pass_and_count_all_the_same(policy, recipe, tools, options) -> None:
+def test_groups_without_a_gradient_get_no_pass_and_count_all_the_same(policy, recipe, tools, options) -> None:
     step = tools.make_step(policy, 6, 5)
     for answer in range(8):
         step = tools.with_reward(tools.with_reward(step, 1, answer, 1.0), 4, answer, 0.0)
     objective = recipe.objective.model_copy(update=options)
     recipe = recipe.model_copy(update={"objective": objective})
-    filled = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"fill_step": True})})
-    if not options:  # the default skips them unasked; with a KL penalty it skips nothing
-        filled, recipe = (
-            recipe,
-            recipe.model_copy(update={"objective": objective.model_copy(update={"options": {"kl": 1e-12}})}),
-        )
-    whole, rows = compute_gradient(policy, collate(step, 64), recipe), collate(step, 64)
-    backward, seen = policy.module.forward, []
-    policy.module.forward = lambda *args, **more: (seen.append(torch.is_grad_enabled()), backward(*args, **more))[1]
-    part = compute_gradient(policy, rows, filled)
-    assert set(seen) == {False, True}
-    assert part.ess.rho == pytest.approx(whole.ess.rho)
-    assert (part.num_completions, part.num_groups, len(part.log_ratios)) == (48, 6, 48)
-    for name, value in whole.sums.items() - {("baseline_min_variance", 48.0)}:  # they need no score norms
-        assert part.sums[name] == pytest.approx(value, rel=1e-4, abs=1e-4), name
+    rows = collate(step, 64)
+    whole = compute_gradient(policy, rows, recipe, passes_all=True)
+    part = compute_gradient(policy, rows, recipe)
+    assert (part.num_completions, part.num_groups) == (48, 6)
+    assert (
+        {group for group, _ in part.log_ratios}
+        == {number for number, group in enumerate(step.groups) if group.has_advantage}
+        != {*range(6)}
+    )
+    mine, theirs = step_metrics(part, "answer"), step_metrics(whole, "answer")
+    for name in ("loss", "reward_mean", "completion_length", "fresh_fraction", "equal_reward_groups"):
+        assert mine[name] == pytest.approx(theirs[name], abs=1e-5), name
+    assert mine["entropy"] == pytest.approx(theirs["entropy"], rel=0.3), "about 70 sampled tokens estimate it"
     for mine, theirs in zip(part.gradient, whole.gradient, strict=True):
         torch.testing.assert_close(mine, theirs, rtol=1e-4, atol=1e-4)
+
+
+def test_a_batch_without_a_gradient_runs_no_model_and_is_no_failure(policy, recipe, tools) -> None:
+    step = tools.make_step(policy, 2, 5)
+    for answer in range(8):
+        step = tools.with_reward(tools.with_reward(step, 0, answer, 1.0), 1, answer, 0.0)
+    passes = []
+    for module in policy.module.modules():
+        module.register_forward_pre_hook(lambda *_: passes.append(1))
+    made = apply_gradient(policy, compute_gradient(policy, collate(step, 64), recipe), recipe, 0.9)
+    assert (passes, made.skipped, made.on_policy_ess, made.metrics["reward_mean"]) == ([], "", 0.9, 0.5)
+    assert made.metrics["entropy"] > 0
+    assert made.metrics.keys().isdisjoint({"kl", "ess_ratio"}), "they were not measured"
 
 
 def test_the_module_always_holds_the_rounding_of_the_masters(policy, recipe, tools) -> None:

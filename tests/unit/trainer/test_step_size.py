@@ -24,7 +24,7 @@ def test_a_clipped_gradient_is_within_both_limits(norm: float, most: float, usua
 @given(st.integers(0, 100), st.integers(0, 100))
 def test_shares_of_a_step_and_of_a_run_are_shares(part: int, more: int) -> None:
     whole = part + more
-    assert unsolved_share([(1.0, 1.0)] * part + [(0.9, 1.0)] * more, 1.0) == pytest.approx(more / whole if whole else 1)
+    assert unsolved_share([1.0] * part + [0.9] * more, 1.0) == pytest.approx(more / whole if whole else 1)
     assert remaining_share(part, whole) == pytest.approx(more / whole if whole else 1)
     assert remaining_share(whole + 1, part) == (0 if part else 1)
 
@@ -34,7 +34,6 @@ def test_learners_count_the_same_solved_groups_however_they_share_them(policy, t
     for group in range(6):
         for answer in range(8):
             step = tools.with_reward(step, group, answer, float(group % 2 or answer % 2))
-    step = msgspec.structs.replace(step, chances={step.group_ids[1]: 0.25})
     parts = []
     for number in range(6):
         rows = slice(number, number + 1)
@@ -43,9 +42,7 @@ def test_learners_count_the_same_solved_groups_however_they_share_them(policy, t
         )
         parts.append(summary(collate(alone, 64)))
     whole = summary(collate(step, 64))
-    assert unsolved_share(whole.lowest, 1.0) == pytest.approx(3 / 9), (
-        "a solved prompt with a quarter of the chance counts 4"
-    )
+    assert unsolved_share(whole.lowest, 1.0) == 0.5
 
     @given(st.lists(st.integers(0, 3), min_size=6, max_size=6))
     def check(learners: list[int]) -> None:
@@ -53,6 +50,6 @@ def test_learners_count_the_same_solved_groups_however_they_share_them(policy, t
             merge([part for part, at in zip(parts, learners, strict=True) if at == learner]) for learner in range(4)
         ]
         merged = merge(each)
-        assert unsolved_share(merged.lowest, 1.0) == pytest.approx(3 / 9)
+        assert unsolved_share(merged.lowest, 1.0) == 0.5
 
     check()

@@ -378,7 +378,7 @@ async def test_a_resting_node_a_helper_and_cards_are_shown_as_they_are(page):
         await expect(page.locator("#peers td.text")).to_contain_text(["quiet-otter resting", "carl helper"])
         await expect(page.locator(".tiles")).not_to_contain_text("as fast")
         announce(node, training=TrainingStatus(speed_up=2.5))
-        await expect(page.locator(".tiles")).to_contain_text("up to 2.5 times as fast")
+        await expect(page.locator(".tiles")).to_contain_text("up to 2.5 times the groups that teach")
         await page.get_by_label("Find a peer").fill("nobody")
         await expect(page.locator("main")).to_contain_text("No node has that name")
 
