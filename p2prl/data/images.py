@@ -3,6 +3,7 @@
 A model that can't see them would be trained on questions that it can't answer.
 """
 
+import os
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -39,7 +40,14 @@ def is_binary(value: object) -> bool:
 def read_images(columns: dict[str, Any], where: str, reading: Reading, folder: Path) -> dict[str, Any]:
     """Return a row with marks for the images in TRL's columns and in messages. `folder` is that of its file."""
     gallery = reading.gallery
-    if gallery is None or reading.images or not any(map(_may_show, columns, columns.values())) or gallery.refusal:
+    if gallery is None or reading.images or not any(map(_may_show, columns, columns.values())):
+        return _without_images(columns, where, reading)
+    if gallery.refusal:  # A name counts as an image, and not as mere text, if its file is there.
+        cells = [cell for name, cell in columns.items() if column_name(name) in COLUMNS]
+        names = (each for cell in cells for each in (cell if isinstance(cell, list) else [cell]))
+        has_file = any(isinstance(name, str) and os.path.isfile(folder / name) for name in names)
+        if has_file:
+            raise ConfigError(f"{where} names an image. {unseen(reading)}. {REMEDY}")
         return _without_images(columns, where, reading)
     mark = partial(_mark, add=partial(gallery.add, folder=folder, where=where))
     named = {column_name(name): cell for name, cell in columns.items() if not is_empty(cell)}

@@ -123,6 +123,16 @@ def test_a_template_may_place_the_image_and_drop_leaves_it_out(read):
     assert read(row, template="{question} {image}") == ["Q (red)"] and read(row, images="drop") == ["Q"]
 
 
+def test_a_model_without_sight_refuses_files_that_are_there(tmp_path):
+    source = tmp_path / "rows.jsonl"
+    source.write_text(json.dumps({"question": "Q", "answer": "1", "image": "red.png"}))
+    options = ConvertOptions(gallery=Gallery(ImageRules(), pictures.normalise, tmp_path))
+    convert([DataFile(source)], tmp_path / "out", options)
+    (tmp_path / "red.png").write_bytes(plain("red"))
+    with pytest.raises(ConfigError, match=r"row 1 .* never see it.*images=drop"):
+        convert([DataFile(source)], tmp_path / "out", options)
+
+
 def test_a_test_image_is_not_trained_on_although_its_question_is(read):
     rows = [("red.png", "test"), (ENCODED, "train"), ("blue.png", "train")]
     assert read(*({"question": "Q", "image": image, "split": split} for image, split in rows)) == ["(red)Q", "(blue)Q"]
