@@ -58,6 +58,7 @@ SCALED = {
     "p2prl.allocation.seats.REST_S": 1 / FASTER,
     "p2prl.allocation.seats.TRIAL_S": 1 / FASTER,
     "p2prl.allocation.shifts.PROBATION_S": 1 / FASTER,
+    "p2prl.allocation.shifts.RELEASE_S": 1 / FASTER,
     "p2prl.allocation.shifts.START_S": 1 / FASTER,
     "p2prl.leadership.duty.ASK_S": 1 / FASTER,
     "p2prl.leadership.duty.RESTING_CALLS_PER_S": FASTER,

@@ -7,7 +7,7 @@ answers once in a round, which lasts for about a step:
 * While most workers are busy, and groups are short or the quota holds nobody back, it calls proven volunteers, and no
   more until their engines have started. If there are too few, it calls one new key, as long as the new keys' share of the
   next batch has room.
-* Otherwise it releases some of those that are mostly idle.
+* Otherwise it releases some of those that are mostly idle, and no more until the others can have taken over their work.
 * Members of the committee generate only while groups are short, since that delays their gradients.
 * Whatever the need, it calls the next volunteer every few rounds, so that everybody gets a turn.
 
@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from p2prl.allocation.bottleneck import START_STEPS
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.trust.store import NEW_GROUPS
 
@@ -32,7 +33,9 @@ ROTATION_ROUNDS = 30
 PATIENT_ROUNDS = (
     6  # After a shortage of this many rounds, volunteers are called even if the workers say that they are idle.
 )
-START_S = 300.0  # A called volunteer that has delivered nothing after this time holds up no further call.
+START_S = 300.0  # A called volunteer that is still starting after this time holds up no further call.
+# Workers judge over this time whether they are idle. Quicker releases would send a whole crowd home while a queue drains.
+RELEASE_S = 300.0
 PROBATION_S = 600.0  # A called key needs about this long to start and to deliver the groups that prove it.
 
 
@@ -45,7 +48,7 @@ class Volunteer(NamedTuple):
     is_on_duty: bool  # It says that it generates. Only a leader that has not met it yet goes by that.
     is_idle: bool  # It says that it has lately had nothing to do for most of the time.
     is_member: bool  # It computes gradients, which delays its rollouts, so others generate first.
-    is_starting: bool = False  # It says that it has delivered nothing since its call.
+    is_starting: bool = False  # It says that it has not been busy yet.
 
 
 class Need(NamedTuple):
@@ -79,6 +82,7 @@ class Shifts:
         self._round_at = 0.0
         self._round_s = 0.0
         self._rotated_round = 0
+        self._released_at = -math.inf
         self._num_short = 0  # Groups have been short in this many rounds in a row.
 
     @property
@@ -141,17 +145,18 @@ class Shifts:
         idle = [peer for peer in working if self._entries[peer].volunteer.is_idle and peer not in members]
         is_busy = 2 * len(idle) <= len(working) or self._num_short > PATIENT_ROUNDS  # Workers can lie about that.
         wants_more = (need.is_short or need.is_stretched) and is_busy
+        may_grow = wants_more and self._round > START_STEPS  # A leader's first steps wait for starting engines.
         num_started = sum(not self._is_starting(self._entries[peer]) for peer in working)
-        num_wanted = max(MIN_ON_DUTY, num_started + (math.ceil(CHANGE * num_started) if wants_more else 0)) - len(
-            working
-        )
+        num_wanted = max(MIN_ON_DUTY, num_started + math.ceil(CHANGE * num_started) * may_grow) - len(working)
         num_missing = sum(
             not self._call(lambda each: not each.is_new and not each.is_member) for _ in range(num_wanted)
         )
         if num_missing and (need.is_short or len(working) < MIN_ON_DUTY):
             self._call(lambda each: not each.is_new)
         elif not need.is_short:
-            self._release(members or ([] if wants_more else idle), len(working) - MIN_ON_DUTY)
+            is_few = len(working) <= 2 * MIN_ON_DUTY  # So few are soon called back.
+            is_settled = is_few or self._round_at - self._released_at >= RELEASE_S
+            self._release(members or (idle if is_settled and not wants_more else []), len(working) - MIN_ON_DUTY)
         return bool(num_missing or members)
 
     def _has_room(self, new: list[str], need: Need) -> bool:
@@ -184,6 +189,7 @@ class Shifts:
     def _release(self, spare: list[str], max_released: int) -> None:
         for peer in spare[: max(0, min(math.ceil(CHANGE * len(spare)), max_released))]:
             self._move(peer, is_on_duty=False)
+            self._released_at = self._round_at
 
     def _move(self, peer: str, *, is_on_duty: bool) -> None:
         entry = self._entries[peer] = self._entries.pop(peer)

@@ -171,9 +171,10 @@ class LearnerLoop:
 
     def need(self) -> Need:
         """Return what this leader lacks of its workers."""
+        supply = self._controller.supply
         return Need(
-            is_short=bottleneck.lacks_rollouts(self.last) or self._controller.supply.is_overdue(self._context.now()),
-            is_stretched=self._controller.is_stretched(self._leadership.quota()),
+            is_short=bottleneck.lacks_rollouts(self.last) or supply.is_overdue(self._context.now()),
+            is_stretched=self._controller.is_stretched(self._leadership.quota()) and not supply.has_reserve,
             new_slots=self._controller.batch_size / NEWCOMER_ONE_IN,
             waiting=self._batches.waiting_of_new_keys(),
             is_new=lambda peer: self._context.trust.standing(peer).is_restricted,

@@ -21,9 +21,9 @@ def named(prefix, count):
     return [f"{prefix}{number}" for number in range(count)]
 
 
-def rounds(duty, need, count):
+def rounds(duty, need, count, round_s=0.0):
     for _ in range(count):
-        duty.next_round(need, 0.0)
+        duty.next_round(need, duty._round_at + round_s)
         for peer, entry in duty._entries.items():
             duty.ask(peer, entry.volunteer, entry.expires_at)
     return duty.on_duty()
@@ -38,7 +38,8 @@ def test_only_the_first_few_of_a_crowd_begin_and_a_probation_under_way_goes_on()
 def test_idle_workers_are_released_down_to_a_reserve_and_busy_ones_stay():
     duty = Shifts()
     join(duty, named("idle", 40), is_idle=True)
-    assert len(rounds(duty, ENOUGH, 15)) == MIN_ON_DUTY
+    assert len(rounds(duty, ENOUGH, 10, round_s=30.0)) == 30  # A queue that drains makes everybody idle for a while.
+    assert len(rounds(duty, ENOUGH, 15, shifts.RELEASE_S)) == MIN_ON_DUTY
     busy = Shifts()
     join(busy, named("busy", 40))
     assert len(rounds(busy, ENOUGH, 15)) == 40
@@ -49,6 +50,7 @@ def test_a_shortage_calls_proven_workers_before_members_and_new_keys():
     join(duty, named("working", 4))
     join(duty, named("member", 2), is_on_duty=False, is_member=True)
     join(duty, named("resting", 3), is_on_duty=False)
+    assert rounds(duty, SHORT, shifts.START_STEPS) == named("working", 4)
     assert {*rounds(duty, SHORT, 2)} == {*named("working", 4), *named("resting", 3)}
     assert {*named("member", 2)} <= {*rounds(duty, SHORT, 2)}
     assert {*named("member", 2)}.isdisjoint(rounds(duty, ENOUGH, 2))
