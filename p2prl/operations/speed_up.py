@@ -128,7 +128,8 @@ def _with_members(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: 
     if shared is None:
         return None
     step_s = shared.summed_s + estimate.finish_s
-    version_s = max(step_s, growth * estimate.supply_s + estimate.finish_s + 2 * _load_s(plan))
+    underused_s = min(plan.round_s, plan.draw_s) * max(0.0, 1 - growth / (num_workers + 1))
+    version_s = max(step_s, growth * estimate.supply_s + underused_s + estimate.finish_s + 2 * _load_s(plan))
     return SpeedUp(
         num_workers=num_workers,
         factor=growth * plan.alone_s / version_s,

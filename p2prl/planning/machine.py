@@ -147,6 +147,9 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     pass_limit: int  # The activations of so many tokens fit; 0 if memory does not limit the micro-batches.
     resting: MemoryUse  # learner state offloaded to RAM while the engine has the GPU
     draw_s: float  # to generate one step's completions, on this machine alone
+    round_s: (
+        float  # the part of `draw_s` that a GPU needs for even one group, since it reads the weights for each token
+    )
     learn_s: float
     turn_s: float  # the part of `learn_s` spent swapping engine and learner on the GPU
     version_bytes: int
@@ -337,6 +340,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         pass_limit=fit.limit if fit.limit < _best_micro_batch(recipe, shape, hardware) else 0,
         resting=fit.offloaded,
         draw_s=0.0 if no_engine else _sampling_s(recipe, shape, engine, hardware),
+        round_s=0.0 if no_engine else _round_s(recipe, engine, hardware),
         learn_s=learn_s,
         turn_s=turn_s,
         version_bytes=version_bytes,
@@ -528,6 +532,12 @@ def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) 
     share = CPU_SHARE if hardware.machine.device == "cpu" else LEARN_SHARE
     images_s = _image_flops(recipe, shape, num_passes=1) / (share * speed.flops * engine.num_gpus)
     return (_usual_tokens(recipe) / num_rows * step_s + images_s) / num_engines
+
+
+def _round_s(recipe: Recipe, engine: Plan, hardware: Hardware) -> float:
+    if hardware.machine.device == "cpu":
+        return 0.0
+    return recipe.max_completion_tokens * engine.weights_bytes / hardware.speed.bytes_per_s / SAMPLING_SHARE
 
 
 def _image_flops(recipe: Recipe, shape: Shape, num_passes: float) -> float:
