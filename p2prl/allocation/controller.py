@@ -65,14 +65,17 @@ class Controller:
         """Set `batch_size` after a step, for the members that are still there. `sizes` has its groups with a gradient.
 
         While groups are scarce, the busiest worker's part of a batch stays within the recipe's size. So a batch takes no
-        longer to generate than it would on that machine alone. Nor does it outgrow what a search has found.
+        longer to generate than it would on that machine alone. Nor does it outgrow what the last searches have found.
         """
         self._workers.append(Counter(workers))
         if not members:
             self._batch_sizes.clear()
         if estimate := self.timings.estimate(members, 0.0):
             smallest = self._learner.groups_per_step
-            largest = max(smallest, len(sizes)) if self._is_search_short or not sizes else self._learner.max_batch
+            largest = self._learner.max_batch
+            if self._is_search_short or not sizes:
+                # One short search shrinks no batch, since the quota follows its size, and both would swing.
+                largest = max(smallest, len(sizes)) if self.supply.lacks_gradients else self.batch_size
             size = gradients.batch_size(fmean(sizes or [1.0]), estimate, smallest, largest)
             if self._awaits_workers:
                 supplied = sum(self._workers, Counter[str]())
