@@ -193,9 +193,10 @@ def step_metrics(partial_grad: PartialGradient, per: Per) -> dict[str, float]:
     everything = partial_grad.num_completions, partial_grad.num_tokens
     passed = partial_grad.num_completions - idle.num_completions, partial_grad.num_tokens - idle.num_tokens
     del sums["fresh_tokens"]
+    of_everything = (*always, *idle.sums, "explored_fraction")
     metrics = {}
     for name, value in sums.items():
-        whole = fresh if name.endswith("_fresh") else everything if name in (*always, *idle.sums) else passed
+        whole = fresh if name.endswith("_fresh") else everything if name in of_everything else passed
         divisor = whole[per == "token"] if name == "loss" else _count(name, *whole)
         metrics[name] = value if name in _COUNTS else value / max(divisor, 1)
     for name in _CLIPS:

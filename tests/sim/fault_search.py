@@ -577,9 +577,8 @@ class _Search:
         """Return the nodes that have had no group trained on. With a surplus, the leader's engine may rest."""
         swarm = self._swarm
         leader = swarm.chain()[-1].manifest.learner
-        may_rest = {
-            place.number for place in swarm.places if place.peer == leader and self._scenario.learning.surplus != 1
-        }
+        has_surplus = next(iter(swarm.lives.values())).context.recipe.learner.max_surplus > 1
+        may_rest = {place.number for place in swarm.places if place.peer == leader and has_surplus}
         return sorted(set(range(self._scenario.num_nodes)) - may_rest - swarm.trained_by(since).keys())
 
     async def _check_pace(self, healed_at: float) -> None:

@@ -22,7 +22,7 @@ THINKS = "{% for m in messages %}{{ m.content }} w1 {% endfor %}{% if add_genera
 
 
 def test_a_new_penalty_refers_to_the_warm_start_in_every_later_stage():
-    assert trained(*SOLVED).needs == "0.9.0"
+    assert trained(*SOLVED, "--set", "learner.surplus=4").needs == "0.9.0"
     home = Home.locate("home")
     for words in (PENALTY, ("--set", "learner.learning_rate=1e-5")):
         recipe, _ = continued(*words)
@@ -34,7 +34,7 @@ def test_a_new_penalty_refers_to_the_warm_start_in_every_later_stage():
 
 
 def test_a_stored_run_keeps_the_reference_that_it_had():
-    assert new("mine", *SOLVED, *PENALTY)[0].kl_reference_step == 1
+    assert new("mine", *SOLVED, *PENALTY, "--set", "learner.surplus=4")[0].kl_reference_step == 1
     path = Path("mine.toml")
     path.write_text("".join(line for line in path.open() if "kl_reference" not in line).replace("0.10.0", "0.9.0"))
     assert b"reference" not in recipes.load(path).canonical()

@@ -66,7 +66,7 @@ def test_a_chat_runs_the_models_calls(tmp_path, monkeypatch, capsys):
     class Engine:
         alive = True
 
-        async def generate(self, version, prompts, num_answers, seed):
+        async def generate(self, version, prompts, num_answers, seed, images):
             asked.append(client.tokenizer.decode_verbatim(prompts[0]))
             tokens = client.turn(next(turns)).token_ids
             return Generated(0, ((Completion(tokens, b"", (Segment(0, len(tokens)),), "stop"),),), (version,), 1, 0.1)

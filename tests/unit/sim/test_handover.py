@@ -105,7 +105,7 @@ def test_the_leader_goes_on_if_the_heir_does_not_load_its_version(monkeypatch):
 
     async def program(swarm):
         assert await swarm.until(lambda: "can't take the lead" in str(swarm.recorder.warnings), 200)
-        assert len(await versions_in(swarm, 30)) >= 4 and len(terms(swarm)) == 1
+        assert sum(len(each.groups) for each in await versions_in(swarm, 30)) >= 8 and len(terms(swarm)) == 1
 
     monkeypatch.setattr(Handover, "_on_offer", fail)
     play(scenario(2, pace=replace(FAST, speeds=(1.0, 4.0)), events=(Join(20.0, 1),)), program)

@@ -49,7 +49,7 @@ def test_each_prompt_runs_once(recipe, objective, window, learner):
         lambda _, __, given: starts.extend(given["input_ids"][given["position_ids"] == 0].tolist()), with_kwargs=True
     ):
         shared = compute_gradient(policy, rows, recipe)
-    assert sorted(starts) == [0, 1, 2, 3]
+    assert sorted(starts) == [0, 1, 2], "the last group has no gradient"
     policy.shares_prompts = False
     plain = compute_gradient(policy, rows, recipe)
     assert any(each.any() for each in plain.gradient)

@@ -209,10 +209,12 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
             assert sorted(found) == pytest.approx(sorted(true), abs=1e-5)
         return True
 
-    honest, half = (compute_gradient(policy, collate(each, 8), recipe) for each in (unit, unit_of(unit, [0, 1, 2])))
+    honest, half = (
+        compute_gradient(policy, collate(each, 8), recipe, passes_all=True) for each in (unit, unit_of(unit, [0, 1, 2]))
+    )
     assert passes(honest)
     low = Policy.load(recipe_with(recipe, learner={"compute": "bfloat16"}), tmp_path / "models")
-    assert compute == "float32" or passes(compute_gradient(low, collate(unit, 8), recipe))
+    assert compute == "float32" or passes(compute_gradient(low, collate(unit, 8), recipe, passes_all=True))
     moved = changed(honest, log_ratios=tuple((group, value + 0.02) for group, value in honest.log_ratios))
     assert passes(moved) == (compute == "bfloat16"), "as under the version before"
     assert {name for name, lie in LIES.items() if passes(lie(honest, half))} == set()
@@ -230,7 +232,10 @@ def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
     rows = collate(unit, 8)
     rounded = dataclasses.replace(rows.batch, behavior_logp=rows.batch.behavior_logp - rounding)
-    mine, theirs = (compute_gradient(policy, each, recipe) for each in (rows, dataclasses.replace(rows, batch=rounded)))
+    mine, theirs = (
+        compute_gradient(policy, each, recipe, passes_all=True)
+        for each in (rows, dataclasses.replace(rows, batch=rounded))
+    )
     assert difference(theirs, mine)
     partials.write(path, theirs, unit, recipe, weights_sample(policy, unit))
     reply = reply_to(learner, protocol.Check(5, unit, str(path)))
@@ -249,7 +254,7 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
     learner = Trainer(recipe, policy, tmp_path / "checkpoints")
     first = reply_to(learner, train_request(1, tools.make_step(policy, 4, 1), tmp_path))
     unit = tools.make_step(policy, 3, 2)
-    old = compute_gradient(policy, collate(unit, 8), recipe)
+    old = compute_gradient(policy, collate(unit, 8), recipe, passes_all=True)
     assert isinstance(first, protocol.Trained) and isinstance(
         reply_to(learner, train_request(2, unit, tmp_path)), protocol.Trained
     )
