@@ -89,6 +89,9 @@ class Gate:
 
     async def _on_pass(self, peer: str, body: bytes) -> bytes:
         theirs = codec.decode(body, Pass)
+        if self._proves(peer, theirs, self._admission.file_secret):
+            with contextlib.suppress(StoreError):
+                self._admission.refresh()  # A removal by a command here ends the file's key at once.
         if self._proves(peer, theirs, self._admission.file_secret):  # see `peers/file_admission.py`
             ours = proof(self._admission.file_secret, self.peer_id, peer)
             return codec.encode(Pass(self._admission.ticket.number, ours, self._admission.signed))

@@ -69,6 +69,9 @@ class Admission:
         """Whether the peer is a member, also if it has not proved the secret since this node started."""
         return False
 
+    def refresh(self) -> None:
+        """Adopt what a command has written. A visitor has no home for that."""
+
     def take(self, data: bytes) -> None:
         """Adopt a signed list if it is newer. A visitor has no use for one."""
 
