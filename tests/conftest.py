@@ -29,6 +29,8 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("busy")
 
+os.environ["P2PRL_COMMAND"] = "p2prl"  # Messages read the same, whether or not the environment is activated.
+
 BALLAST = "ballast"
 PACKAGES = {"bwrap": "bubblewrap", "chromium": "chromium", "ip": "iproute2", "nsenter": "util-linux"}
 PACKAGES |= {"nft": "nftables", "miniupnpd": "miniupnpd", "tcpdump": "tcpdump"}

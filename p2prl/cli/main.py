@@ -17,7 +17,7 @@ import click
 from p2prl import __version__
 from p2prl.api.failure import explained_file_errors
 from p2prl.errors import P2prlError
-from p2prl.runtime.program import program, with_program_name
+from p2prl.runtime.program import as_typed, program
 from p2prl.runtime.text import truncate
 
 SUMMARIES = {
@@ -119,7 +119,7 @@ class HelpFormatter(click.HelpFormatter):
     """Shows commands in help texts with the program name that the user typed."""
 
     def getvalue(self) -> str:
-        return with_program_name(super().getvalue())
+        return as_typed(super().getvalue())
 
 
 click.Context.formatter_class = HelpFormatter
@@ -141,6 +141,14 @@ class LazyGroup(click.Group):
         for title, summaries in SUMMARIES.items():
             with formatter.section(title):
                 formatter.write_dl([(f"{name:<8}", summary) for name, summary in summaries.items()])
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Print an error while its advice can still name the home and the run."""
+        try:
+            with explained_file_errors():
+                return super().invoke(ctx)
+        except P2prlError as error:
+            _fail(str(error), error.exit_code)
 
     def main(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, args: Sequence[str] | None = None, prog_name: str | None = None, **extra: Any

@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from p2prl.api.client import Daemon
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.main import Invocation
 from p2prl.errors import ConfigError
 from p2prl.runtime.paths import Home
@@ -21,6 +22,7 @@ run_option = click.option(
     "run",
     default="",
     metavar="RUN",
+    callback=names_the_run,
     help="A run's name, id or recipe file. Default: the one that ran last.",
 )
 

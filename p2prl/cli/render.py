@@ -12,7 +12,7 @@ from datetime import datetime
 
 import click
 
-from p2prl.runtime.program import with_program_name
+from p2prl.cli.advice import in_this_invocation
 from p2prl.runtime.text import counted, escape, truncate
 from p2prl.telemetry.progress import best_text, held_out_text, pace_text, progress_text, warm_start_text
 from p2prl.telemetry.status import GivenStatus, PeerRow, Status, role_name
@@ -36,7 +36,7 @@ IPFS_TEXT = {
 
 def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
     """Print text that may be untrusted. Every command prints through this."""
-    text = with_program_name(escape(text, keep="\n"))
+    text = in_this_invocation(escape(text, keep="\n"))
     if (sys.stderr if err else sys.stdout).isatty():
         width = shutil.get_terminal_size().columns
         text = "\n".join(fold(line, width) for line in text.split("\n"))

@@ -6,6 +6,7 @@ their mutable state in separate objects.
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from p2prl.config import NodeConfig
 from p2prl.core.fitness import Fitness
@@ -25,6 +26,7 @@ from p2prl.runtime.clock import Clock
 from p2prl.runtime.database import Database
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import as_typed
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.measures import Measures
 from p2prl.telemetry.metrics import Metrics
@@ -117,6 +119,14 @@ class NodeContext:
         return codec.sign_record(record, self.identity, self.swarm)
 
 
+def make_log(
+    home: Home, recipe: Recipe, clock: Clock, events: EventBuffer | None = None, write: Write = write_line
+) -> NodeLog:
+    return NodeLog(
+        clock, events or EventBuffer(), write, partial(as_typed, home_options=home.options, run=recipe.run_id)
+    )
+
+
 def make_context(
     home: Home,
     config: NodeConfig,
@@ -132,7 +142,7 @@ def make_context(
     cpu: Callable[[], float] = lambda: 0.0,
 ) -> NodeContext:
     """Build the context. `write` outputs a log line, and `cpu` returns the CPU seconds used so far."""
-    log = NodeLog(clock, events or EventBuffer(), write)
+    log = make_log(home, recipe, clock, events, write)
     pause = Pause(log, clock, home.limits_file)
     inner = make_transport(log, pause)
     home = home.of(recipe.swarm_id)

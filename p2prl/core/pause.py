@@ -15,7 +15,6 @@ from p2prl.errors import ConfigError, StoreError
 from p2prl.runtime import wsl
 from p2prl.runtime.clock import Clock
 from p2prl.runtime.paths import replace_file
-from p2prl.runtime.program import with_program_name
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.telemetry.status import LimitRow, LimitsReport, rfc3339
 
@@ -176,7 +175,7 @@ def report(
     """Describe the limits for the web page and the command line. `rest` is the current pause, if any."""
     notes = {"hours": f"the node works {describe_hours(parse_hours(user_limits.hours))}"} if user_limits.hours else {}
     if user_limits.idle and wsl.wsl_version():
-        notes["idle"] = with_program_name(wsl.IDLE)
+        notes["idle"] = wsl.IDLE
     elif facts.sees_input is False:
         notes["idle"] = "this system does not tell when somebody types: only other programs count"
     if user_limits.temperature and facts.celsius is None:

@@ -22,7 +22,7 @@ class Run(NamedTuple):
 
     @property
     def id(self) -> str:
-        return self.recipe.root_id.hex()[:8]
+        return self.recipe.run_id
 
     @property
     def label(self) -> str:

@@ -72,4 +72,4 @@ def remedy(recipe: Recipe, levels: RewardLevels, doubt: Doubt) -> tuple[str, str
         "the founder can add a function that scores each completion by itself to the reward file, and judge versions "
         "by it with {}, which gives it a weight of 0"
     )
-    return fix, f"p2prl recipe continue RECIPE --trust-code --set eval.best_by=FUNCTION{room}"
+    return fix, f"p2prl recipe continue EDITED.toml --trust-code --set eval.best_by=FUNCTION{room}"

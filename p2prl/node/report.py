@@ -2,13 +2,11 @@
 
 import dataclasses
 import math
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
-from p2prl.core.runs import Run
 from p2prl.environments.display import TrainedSample
 from p2prl.errors import StoreError
 from p2prl.evaluation import ranking
@@ -21,8 +19,7 @@ from p2prl.evaluation.paired import Difference, difference, mean_of
 from p2prl.evaluation.reward_code import assumed_absolute
 from p2prl.groups.eval_samples import Evaluated, paired_groups, read_evaluated
 from p2prl.node.storage.stored_versions import StoredVersions
-from p2prl.runtime.paths import Home
-from p2prl.runtime.program import with_home, with_program_name
+from p2prl.runtime.program import as_typed
 from p2prl.telemetry.report import Example, Finding, LabelRow, Report, SampleCompletion, ScoreChange, WarmStartResult
 
 NUM_EXAMPLES = 3
@@ -31,13 +28,6 @@ NOTHING_EARNED = (
     "No completion has earned a reward so far, so nothing is learned. Check with `p2prl answers` that the reward would "
     f"recognise a right answer. If it would, teach the model solved examples with `{WITH_DEMONSTRATIONS}`."
 )
-_NAMING_A_RUN = {  # Each advised command, and its form for a run that need not be the home's last one.
-    "answers": "answers --recipe {}",
-    "export": "export --recipe {}",
-    "eval RECIPE": "eval {}",
-    "recipe continue": "recipe continue --from {}",
-    "report": "report {}",
-}
 _VERDICTS = {
     "improved": "The score has improved",
     "worse": "The score has become worse",
@@ -47,15 +37,17 @@ _VERDICTS = {
 
 def findings_of(versions: StoredVersions, step: int | None = None) -> tuple[Finding, ...]:
     """Return what a node says when this step is its newest. Raises StoreError."""
-    return _findings(_facts(versions, versions.head.step if step is None else step))
+    return _typed_findings(versions, diagnose(_facts(versions, versions.head.step if step is None else step)))
 
 
-def _findings(run: RunFacts) -> tuple[Finding, ...]:
-    return tuple(map(_as_typed, diagnose(run)))
+def _typed_findings(versions: StoredVersions, findings: Iterable[Finding]) -> tuple[Finding, ...]:
+    return tuple(
+        replace(each, fix=_typed(versions, each.fix), command=_typed(versions, each.command)) for each in findings
+    )
 
 
-def _as_typed(finding: Finding) -> Finding:
-    return replace(finding, fix=with_program_name(finding.fix), command=with_program_name(finding.command))
+def _typed(versions: StoredVersions, text: str) -> str:
+    return as_typed(text, versions.home.options, versions.recipe.run_id)
 
 
 def _facts(versions: StoredVersions, last: int) -> RunFacts:
@@ -68,16 +60,26 @@ def _facts(versions: StoredVersions, last: int) -> RunFacts:
 
 def make_report(versions: StoredVersions) -> Report:
     """Raises StoreError."""
+    report = _report(versions)
+    return replace(
+        report,
+        summary=_typed(versions, report.summary),
+        best_warnings=tuple(_typed(versions, each) for each in report.best_warnings),
+        findings=_typed_findings(versions, report.findings),
+    )
+
+
+def _report(versions: StoredVersions) -> Report:
     recipe = versions.recipe
     run = _facts(versions, versions.head.step).without_undone()
     learning = run.after_warm_start()
     report = Report(
         name=recipe.name,
-        id=Run(recipe, "").id,
+        id=recipe.run_id,
         step=versions.head.step,
         is_finished=versions.is_finished,
         measure=ranking.score_name(recipe),
-        findings=_findings(run),
+        findings=tuple(diagnose(run)),
         labels=_labels(learning),
         examples=examples_of(_sample_pairs(versions, learning if len(learning.scores) > 1 else run)),
     )
@@ -90,22 +92,6 @@ def make_report(versions: StoredVersions) -> Report:
     if report.warm_start is None:
         return report
     return replace(report, summary=f"{_warm_start_text(report.warm_start)}\n{report.summary}")
-
-
-def addressed(report: Report, home: Home) -> Report:
-    """Make the commands of a report name its home and its run, so that they act on no other."""
-    advised = re.compile(rf"({re.escape(home.command)}) ({'|'.join(_NAMING_A_RUN)})\b")
-
-    def named(text: str) -> str:
-        text = with_home(with_program_name(text), home.command)
-        return advised.sub(lambda match: f"{match[1]} {_NAMING_A_RUN[match[2]].format(report.id)}", text)
-
-    return replace(
-        report,
-        summary=named(report.summary),
-        best_warnings=tuple(map(named, report.best_warnings)),
-        findings=tuple(replace(each, fix=named(each.fix), command=named(each.command)) for each in report.findings),
-    )
 
 
 def _warm_start(run: RunFacts) -> WarmStartResult | None:
@@ -134,7 +120,7 @@ def _warm_start_text(result: WarmStartResult) -> str:
 def _with_verdict(report: Report, run: RunFacts) -> Report:
     steps = [step for step in run.steps if "reward" in step.metrics]
     if steps and not any(each.code == "standstill" for each in report.findings) and _has_earned_nothing(run):
-        return replace(report, summary=with_program_name(NOTHING_EARNED))
+        return replace(report, summary=NOTHING_EARNED)
     sign = 1
     if len(run.scores) > 1:
         changes = _held_out_changes(run)
@@ -166,7 +152,7 @@ def _with_verdict(report: Report, run: RunFacts) -> Report:
     if verdict != "worse" and any(each.code in ABOUT_THE_MODEL for each in report.findings):
         summary += " But something is wrong with the model, as the findings say."
     if verdict == "worse" and not any(each.code in ABOUT_THE_MODEL for each in report.findings):
-        report = replace(report, findings=(_as_typed(became_worse(run, main)), *report.findings))
+        report = replace(report, findings=(became_worse(run, main), *report.findings))
     return replace(report, verdict=verdict, summary=summary, changes=tuple(changes))
 
 

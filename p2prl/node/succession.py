@@ -127,7 +127,7 @@ def outdated_notice(context: NodeContext) -> tuple[str, str]:
     message = (
         f"{recipe.name} is outdated, since {why_outdated(recipe)}. This node serves its weights, and does not train"
     )
-    step = f"{context.home.command} recipe continue --from {recipe.root_id.hex()[:8]}"
+    step = f"{context.home.command} recipe continue --from {recipe.run_id}"
     if recipe.learner.founder and not context.home.founder.exists():
         return message, "its founder can train it on with `p2prl recipe continue`, and this node then follows"
     if context.members and context.members.owner != context.me:

@@ -114,5 +114,5 @@ def check_may_train(home: Home, name: str, recipe: Recipe) -> None:
     if why := why_outdated(recipe):
         raise ConfigError(
             f"{recipe.name} is outdated, since {why}. To train it on under today's rules: {home.command} recipe continue "
-            f"--from {recipe.root_id.hex()[:8]}"
+            f"--from {recipe.run_id}"
         )

@@ -220,6 +220,11 @@ class Recipe(Section):
         return bytes.fromhex(self.parent.root) or self.swarm_id
 
     @property
+    def run_id(self) -> str:
+        """What commands call the run."""
+        return self.root_id.hex()[:8]
+
+    @property
     def start(self) -> Version:
         """The version that this swarm's training starts from: the base model, or a successor's inherited weights."""
         return Version(term=0, step=self.parent.step, hash=bytes.fromhex(self.parent.hash or self.model.hash))

@@ -27,7 +27,7 @@ from typing import NamedTuple
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.accelerator import nvidia_smi
 from p2prl.runtime.install_log import InstallLog, say
-from p2prl.runtime.program import with_program_name
+from p2prl.runtime.program import as_typed
 
 PACKAGE = Path(__file__).parents[1]
 CHECKOUT = None if (PACKAGE / "constraints.txt").exists() else PACKAGE.parent  # the wheel carries its lock
@@ -368,7 +368,7 @@ def main(typed: str) -> int:
     extras = [extra for extra in dict.fromkeys(re.split(r"[,\s]+", typed.lower())) if extra]
     if not extras:
         lines = [f"  {name:<12} {extra.about}" for name, extra in EXTRAS.items()]
-        print(with_program_name(USAGE + "\n".join(lines)), file=sys.stderr)
+        print(as_typed(USAGE + "\n".join(lines)), file=sys.stderr)
         return ConfigError.exit_code
     try:
         with only_installer(sys.prefix):

@@ -6,7 +6,6 @@
 import contextlib
 import os
 import re
-import shlex
 import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,7 +14,7 @@ import platformdirs
 
 from p2prl.errors import StoreError
 from p2prl.runtime.folders import link_new_folder
-from p2prl.runtime.program import program
+from p2prl.runtime.program import command_start
 
 # Whoever needs a home's lock waits this long, since a check for a starting node takes it for a moment.
 LOCK_WAIT_S = 0.3
@@ -96,7 +95,7 @@ class Home:
     @property
     def command(self) -> str:
         """The start of a command for this home, as the user types it."""
-        return shlex.join([program(), *self.options])
+        return command_start(self.options)
 
     @property
     def options(self) -> tuple[str, ...]:

@@ -1,6 +1,7 @@
-"""The command by which the user called this program, for messages that say what to type.
+"""Write the commands that messages advise, so that each runs as it stands and acts on the run that is meant.
 
-Messages are written with `p2prl status`. They are shown with `bin/p2prl status`, where the user typed that.
+A message is written with `p2prl answers`. It is shown with the program that the user typed, and with the home and the run,
+like `bin/p2prl --home /data answers --recipe 1a2b3c4d`. Words in capitals are for the user to fill in.
 """
 
 import os
@@ -8,43 +9,61 @@ import re
 import shlex
 import shutil
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 COMMANDS = (
     "COMMAND|answers|bench|chat|config|credit|data|demo|doctor|env|eval|export|generate|id|invite|limits|logs|paths|pause|peers|"
     "plan|recipe|relay|report|resume|run|runs|service|status|stop|swarm|swarms|track|version|weights|web|--install"
 )
-_WRITTEN = re.compile(rf"(?<![\w./-])p2prl(?= (?:{COMMANDS})\b)")
+FRIENDS_PROGRAM = "bin/p2prl"  # Others install p2prl as the manual says, and have their own homes.
+
+_WRITTEN = re.compile(rf"(?<![\w./-])p2prl(?= ({COMMANDS})\b)")
+_UNNAMED = r"(?![^`\n]*? --(?:recipe|from)\b)"
+_NAMING_A_RUN = (  # Each pattern follows the program and the home, and the run replaces what its group does not match.
+    (
+        r"(answers|chat|export|track|data export|swarm (?:accept|card|helpers|page|revoke|roster))\b" + _UNNAMED,
+        "--recipe ",
+    ),
+    (r"(recipe continue)(?= -| EDITED\b|[^ \w]|$)" + _UNNAMED, "--from "),  # A file names its own run.
+    (r"(report)(?= -|[^ \w]|$)", ""),
+    (r"(eval|generate|env show|recipe demonstrations) RECIPE\b", ""),
+)
 
 
 def program() -> str:
-    """Return what the user types: `bin/p2prl` names itself in P2PRL_COMMAND."""
-    called = os.environ.get("P2PRL_COMMAND") or "p2prl"
-    name = os.path.basename(called)
-    return name if shutil.which(name) == called else called
-
-
-def with_program_name(text: str) -> str:
-    """Replace `p2prl` in the commands that `text` mentions with the name by which the user runs it."""
-    return _WRITTEN.sub(lambda _: program(), text)
-
-
-def with_home(text: str, home_command: str) -> str:
-    """Make the commands in a result of `with_program_name` begin with `Home.command`, unless they name a home already."""
-    return re.sub(rf"(?<![\w./-]){re.escape(program())}(?= (?!--)(?:{COMMANDS})\b)", lambda _: home_command, text)
-
-
-def install_command(extra: str) -> str:
-    """Return the command that adds an extra to this installation, be it a checkout's, pip's or uv's.
+    """Return what the user types: `bin/p2prl` names itself in P2PRL_COMMAND.
 
     An environment that is not activated gets its script's whole path, since `p2prl` would be another one, or none.
     """
     script = Path(sys.executable).with_name("p2prl")
-    on_path = shutil.which("p2prl")
-    is_on_path = on_path is not None and Path(on_path).resolve() == script.resolve()
-    if os.environ.get("P2PRL_COMMAND") or is_on_path or not script.exists():
-        return f"{shlex.quote(program())} --install {extra}"
-    return f"{shlex.quote(str(script))} --install {extra}"
+    called = os.environ.get("P2PRL_COMMAND") or (str(script) if script.exists() else "p2prl")
+    name = os.path.basename(called)
+    on_path = shutil.which(name)
+    return name if on_path and os.path.realpath(on_path) == os.path.realpath(called) else called
+
+
+def command_start(home_options: Sequence[str] = ()) -> str:
+    return shlex.join([program(), *home_options])
+
+
+def as_typed(text: str, home_options: Sequence[str] = (), run: str = "") -> str:
+    """Give the commands in `text` the program's real name, the options that select a home, and the name of a run."""
+    if "p2prl" not in text:
+        return text
+    start = command_start(home_options)
+    text = _WRITTEN.sub(lambda found: command_start() if found[1] == "--install" else start, text)
+    for pattern, option in _NAMING_A_RUN if run else ():
+        named = option + shlex.quote(run)
+        text = re.sub(
+            rf"(?<![\w./-]){re.escape(start)} {pattern}", lambda found, named=named: f"{start} {found[1]} {named}", text
+        )
+    return text
+
+
+def install_command(extra: str) -> str:
+    """Return the command that adds an extra to this installation, be it a checkout's, pip's or uv's."""
+    return f"{command_start()} --install {extra}"
 
 
 def hub_program() -> str:

@@ -9,7 +9,7 @@ import platform
 
 IDLE = (
     "in WSL the node can't see Windows' keyboard, mouse, programs or games, so it goes on while you play. "
-    "Use --hours, or pause it on its page or with `p2prl pause 3h`"
+    "Use --hours, or pause it on its page or with the command `pause`"
 )
 
 

@@ -10,7 +10,6 @@ import msgspec
 from p2prl.errors import OverQuota, PeerError, Unreachable
 from p2prl.network.faults import ORDINARY, Faults
 from p2prl.runtime.clock import Clock
-from p2prl.runtime.program import with_program_name
 from p2prl.telemetry import logs
 from p2prl.telemetry.events import EventBuffer
 
@@ -31,12 +30,20 @@ def write_line(level: str, event: str, values: dict[str, object]) -> None:
 
 
 class NodeLog:
-    def __init__(self, clock: Clock, events: EventBuffer, write: Write = write_line) -> None:
+    def __init__(
+        self, clock: Clock, events: EventBuffer, write: Write = write_line, as_typed: Callable[[str], str] = str
+    ) -> None:
+        """`as_typed` makes advised commands name this node's home and run, since a log outlasts the run."""
         self._clock = clock
-        self._write = write
+        self._write_line = write
+        self.as_typed = as_typed
         self.events = events
         self.faults = Faults()
         self.notices: dict[str, Notice] = {}
+
+    def _write(self, level: str, event: str, values: dict[str, object]) -> None:
+        advice = {"fix": self.as_typed(str(values["fix"]))} if "fix" in values else {}
+        self._write_line(level, self.as_typed(event), values | advice)
 
     def debug(self, event: str, **values: object) -> None:
         self._write("debug", event, values)
@@ -61,8 +68,8 @@ class NodeLog:
 
     def notice(self, code: str, message: str, fix: str, level: str = "warning") -> None:
         """Show a problem in the status until `clear(code)`; log it the first time."""
-        message = with_program_name(message)
-        fix = with_program_name(fix)
+        message = self.as_typed(message)
+        fix = self.as_typed(fix)
         known = self.notices.get(code)
         if known is None:
             self.events.publish("health", {"code": code, "message": message, "fix": fix})
@@ -71,7 +78,7 @@ class NodeLog:
 
     def defer_notice(self, code: str, message: str, fix: str) -> None:
         """Record a notice that arises before the log file is open; `log_deferred` logs it later."""
-        self.notices[code] = Notice("warning", with_program_name(message), with_program_name(fix), self._clock.unix())
+        self.notices[code] = Notice("warning", self.as_typed(message), self.as_typed(fix), self._clock.unix())
 
     def log_deferred(self) -> None:
         for code, notice in self.notices.items():

@@ -17,7 +17,7 @@ from starlette.requests import Request, cookie_parser
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from p2prl.runtime.program import with_program_name
+from p2prl.runtime.program import as_typed
 from p2prl.web.logins import Logins
 
 CSP = (
@@ -39,9 +39,9 @@ HINT = "run `p2prl web` on this machine and open the address it prints"
 
 class ApiError(HTTPException):
     def __init__(self, status: int, code: str, message: str, hint: str = "") -> None:
-        super().__init__(status, with_program_name(message))
+        super().__init__(status, as_typed(message))
         self.code = code
-        self.hint = with_program_name(hint)
+        self.hint = as_typed(hint)
 
 
 def error_response(error: HTTPException) -> Response:

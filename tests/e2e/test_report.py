@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import shlex
 import subprocess
 import sys
@@ -54,7 +55,14 @@ def rows(*answers, count=120, first=10):
 
 
 def command(line, code=0, with_errors=False):
-    words = [sys.executable, "-m", "p2prl", "--home", "home", *shlex.split(line.replace("RECIPE", "case.toml"))[1:]]
+    words = [
+        sys.executable,
+        "-m",
+        "p2prl",
+        "--home",
+        "home",
+        *shlex.split(re.sub("RECIPE|EDITED.toml", "case.toml", line))[1:],
+    ]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr * with_errors

@@ -7,6 +7,7 @@ import click
 import msgspec
 
 from p2prl import engines
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
@@ -16,7 +17,7 @@ from p2prl.runtime.text import counted, escape
 
 
 @click.command("eval")
-@click.argument("recipe")
+@click.argument("recipe", callback=names_the_run)
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
 @click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="A version that this node has stored.")
 @click.option(

@@ -5,6 +5,7 @@ from textwrap import indent
 import click
 import msgspec
 
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, table
 from p2prl.environments.display import cut_middle
@@ -15,7 +16,7 @@ MAX_SHOWN_CHARACTERS = 600
 
 
 @click.command()
-@click.argument("run", default="", metavar="[RUN]")
+@click.argument("run", default="", metavar="[RUN]", callback=names_the_run)
 @json_command
 def report(ctx: click.Context, run: str, as_json: bool) -> None:
     """Say whether a run has improved, which version is its best, and what went wrong.

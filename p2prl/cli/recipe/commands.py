@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.env import check_text, reply_of
@@ -92,7 +93,7 @@ def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
 
 
 @recipe.command()
-@click.argument("name", required=False)
+@click.argument("name", required=False, callback=names_the_run)
 @json_command
 def check(ctx: click.Context, name: str | None, as_json: bool) -> None:
     """Check that this machine can run a recipe.

@@ -15,6 +15,7 @@ import click
 import msgspec
 
 from p2prl import engines
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
@@ -32,7 +33,7 @@ Show = Callable[["DecodedGroup", int], None]
 
 
 @click.command()
-@click.argument("recipe")
+@click.argument("recipe", callback=names_the_run)
 @click.option("--count", default=4, show_default=True, type=click.IntRange(1, 20_000), help="The number of prompts.")
 @click.option(
     "--engine", type=click.Choice(engines.names()), help="The engine to use. Default: the one in config.toml."

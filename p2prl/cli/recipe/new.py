@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import parse_params
 from p2prl.cli.recipe.plan import fit_text
@@ -166,6 +167,7 @@ def new(
             "Missing argument 'NAME'. In a terminal, `p2prl recipe new` without options asks for it.", ctx
         )
     path = out or Path(f"{name}.toml")
+    names_the_run(ctx, None, str(path))
     request = RecipeRequest(
         name=name,
         path=path,

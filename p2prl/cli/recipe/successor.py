@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from p2prl.api.node import attach, steps_of_members
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.env import parse_params
@@ -33,6 +34,7 @@ from p2prl.runtime.releases import is_older
     "origin",
     default="",
     metavar="RUN",
+    callback=names_the_run,
     help="The run to continue. Default: that of EDITED.toml, or the last.",
 )
 @click.option(

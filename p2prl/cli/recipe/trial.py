@@ -5,6 +5,7 @@ import shlex
 import click
 import msgspec
 
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.generate import printer
@@ -21,11 +22,12 @@ from p2prl.operations.checks.trial import (
     try_recipe,
 )
 from p2prl.recipe import Recipe
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.runtime.text import counted
 
 
 @click.command("try")
-@click.argument("name")
+@click.argument("name", callback=names_the_run)
 @click.option(
     "--prompts", default=NUM_TASKS, show_default=True, type=click.IntRange(4, 1000), help="How many prompts to try."
 )
@@ -87,7 +89,7 @@ def next_steps(ctx: click.Context, name: str, recipe: Recipe, *, can_learn: bool
     return (
         f"\nStart the swarm:             {command_for(ctx, 'run', name, recipe)}\n"
         f"Then, in another terminal:   {home_of(ctx).command} invite\n"
-        "and send your friends:       p2prl run 'WHAT THAT PRINTED'"
+        f"and send your friends:       {FRIENDS_PROGRAM} run 'WHAT THAT PRINTED'"
     )
 
 

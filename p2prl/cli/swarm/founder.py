@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.render import echo
 from p2prl.core.roster import Rosters
 from p2prl.core.runs import find_run
@@ -25,7 +26,9 @@ KEY_HELP = "The file of the founder's key, which may be on a USB drive. Default:
 DAYS_HELP = "How many days your signature stays valid."
 key_option = click.option("--key", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help=KEY_HELP)
 days_option = click.option("--days", type=click.IntRange(1, 3650), default=DAYS, show_default=True, help=DAYS_HELP)
-recipe_option = click.option("--recipe", "name", metavar="NAME", help="The swarm's recipe. Default: the last one run.")
+recipe_option = click.option(
+    "--recipe", "name", metavar="NAME", callback=names_the_run, help="The swarm's recipe. Default: the last one run."
+)
 out_option = click.option(
     "--out", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Write the signed list to this file."
 )

@@ -16,6 +16,7 @@ from p2prl.operations.successor import ContinueRequest, continue_run
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import Identity, friendly_name, unique_name
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.versions.chain.forks import MIN_REPORTED
 
 WENT_BACK = "All members return to that version once your node has reached them."
@@ -102,7 +103,10 @@ def _confirmed(known: Mapping[str, str], peers: Collection[str], keep: Collectio
         if listed:
             echo(f"{title}:\n{member_table(known, listed)}", err=True)
     if not yes and (others or (removal.keep and not keep)):
-        echo("One person can run several nodes, under any names. `p2prl id` shows your friends their ids.", err=True)
+        echo(
+            f"One person can run several nodes, under any names. `{FRIENDS_PROGRAM} id` shows your friends their ids.",
+            err=True,
+        )
         if not is_interactive():
             raise ConfigError("nothing was changed. Confirm these lists with --yes")
         click.confirm("Are these lists right?", abort=True, err=True)

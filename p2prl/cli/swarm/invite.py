@@ -12,6 +12,7 @@ from p2prl.cli.render import echo
 from p2prl.cli.swarm.ipfs import TO_BE_FOUND, ask, ipfs_option
 from p2prl.errors import NoDaemon
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import FRIENDS_PROGRAM
 
 LAUNCH_S = 5.0  # for a node that was just launched to take its home
 POLL_S = 0.3
@@ -47,7 +48,10 @@ def invite(ctx: click.Context, ipfs: bool | None, as_json: bool) -> None:
         facts = {"swarm": swarm.id, "recipe": swarm.recipe, "scope": swarm.invite_scope, "ipfs": swarm.ipfs}
         print_json({"schema": 1, "invite": text, **facts})
     else:
-        echo("Send the line below to your friends. They install p2prl, and then run: p2prl run 'LINE'", err=True)
+        echo(
+            f"Send the line below to your friends. They install p2prl, and then run: {FRIENDS_PROGRAM} run 'LINE'",
+            err=True,
+        )
         echo(text)
         echo(swarm.invite_scope, err=True)
 

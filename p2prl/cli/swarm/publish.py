@@ -28,6 +28,7 @@ from p2prl.peers.meeting import consent, why_never
 from p2prl.recipe import Recipe, title_of
 from p2prl.runtime import codec
 from p2prl.runtime.paths import Home, replace_file
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.telemetry.status import Status, SwarmStatus
 
 CHECKOUT = Path(__file__).parents[3]
@@ -97,7 +98,8 @@ def card(
         print_json({"schema": 1, "card": listed.text, "name": listed.name, "addresses": record.addresses})
         return
     echo(listed.text)
-    echo(f"Anyone with this card can run: p2prl swarms add CARD, then: p2prl run {shlex.quote(listed.name)}", err=True)
+    join = f"{FRIENDS_PROGRAM} run {shlex.quote(listed.name)}"
+    echo(f"Anyone with this card can run: {FRIENDS_PROGRAM} swarms add CARD, then: {join}", err=True)
     if meets_on_ipfs:
         listing = "`p2prl swarms --ipfs` lists it while your node runs" if is_listed else "To list it there, add --list"
         echo(f"It works through the IPFS network, whatever your address. {listing}.", err=True)

@@ -122,7 +122,7 @@ def _loops(run: RunFacts) -> Iterator[Finding]:
     first = first_above(run.steps, lambda step: step.get(symptoms.LOOPS), share / 2)
     if run.recipe.has_reward_code:
         fix = "the founder can let the reward file pay less for repeated text than for any other, and go back with {}"
-        command = go_on(run, start=f"RECIPE --trust-code {before(run, first)}")
+        command = go_on(run, start=f"EDITED.toml --trust-code {before(run, first)}")
     elif first > run.steps[0].number:
         fix = "the founder can go back at a lower rate with {}"
         command = go_on(run, lower_rate(run, first), start=before(run, first))

@@ -84,7 +84,7 @@ def _tools_given_up(run: RunFacts, steps: Sequence[Step], *, has_stopped: bool) 
         f"now has {fall.after:.2f}",
         "episodes without a call have earned as much or more. If the tools are needed, the founder can let the reward "
         "pay more for an answer after a call, check that calls don't fail or meet a limit, and go back with {}",
-        go_on(run, start=f"RECIPE --trust-code {before(run, fall.peak_step)}"),
+        go_on(run, start=f"EDITED.toml --trust-code {before(run, fall.peak_step)}"),
     )
 
 

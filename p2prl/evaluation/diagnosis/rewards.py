@@ -173,7 +173,7 @@ def _fallen_sets(run: RunFacts) -> Iterator[Finding]:
             first,
             ", and ".join(f"the held-out reward on {quote(title)} fell {fall}" for title, fall in falls.items()),
             "the model forgets that task. The founder can add it to the recipe's environment.mix, and go on with {}",
-            "p2prl recipe continue RECIPE",
+            "p2prl recipe continue EDITED.toml",
         )
 
 

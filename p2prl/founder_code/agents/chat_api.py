@@ -29,7 +29,7 @@ _FOR_TEMPLATE = {"chat_template_kwargs", "reasoning_effort", "enable_thinking"}
 _REMEDIES = {
     "tool_choice": (
         'Use "auto". Pydantic AI forces a call for output_type: give OpenAIChatModel '
-        'profile={"supports_forced_tool_choice": False}. See docs/tools.md'
+        'profile={"supports_forced_tool_choice": False}. See docs/agents.md'
     ),
     "response_format": (
         'Ask in the prompt. Pydantic AI: PromptedOutput, profile={"supports_json_object_output": False}. '

@@ -18,6 +18,7 @@ from p2prl.groups.outcomes import PASSED_OVER, SCREENED_OUT, TRAINED
 from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node.stores import Stores
 from p2prl.records import Hash
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.runtime.text import quote
 from p2prl.step_records import DEMONSTRATIONS
 
@@ -107,7 +108,7 @@ def _explain_wait(facts: Facts) -> Problem:
         return Problem(f"{since}: the warm start is not finished", "nothing; the leader's status shows its progress")
     if facts.since_new_version_s > facts.patience_s:
         cause = "the leader's machine keeps failing" if facts.is_leader_failing else "the swarm makes no new version"
-        return Problem(f"{since}: {cause}", "the leader's owner should run `p2prl doctor`")
+        return Problem(f"{since}: {cause}", f"the leader's owner should run `{FRIENDS_PROGRAM} doctor`")
     if facts.unadmitted_s > facts.patience_s:
         return Problem(f"{since}: they don't reach the leader, or reach it slowly", SLOW_CONNECTION)
     if facts.is_new:

@@ -15,7 +15,7 @@ from p2prl.groups.eval_samples import MAX_PROMPTS
 from p2prl.node.achievement import most_improved
 from p2prl.node.curve import plotted
 from p2prl.node.loops import Loops
-from p2prl.node.report import addressed, examples_of, make_report
+from p2prl.node.report import examples_of, make_report
 from p2prl.node.run_rows import run_rows
 from p2prl.node.status import status as snapshot
 from p2prl.node.status.credit import Credits
@@ -107,7 +107,6 @@ class Control:
     async def report(self, run: str) -> Report:
         """Report on a run of this home, by default this one, for whose completions the leader may be asked."""
         report = await asyncio.to_thread(lambda: make_report(read_versions(self._context.home, run)))
-        report = addressed(report, self._context.home)
         samples = self._loops.samples
         if report.examples or samples is None or not self._context.recipe.root_id.hex().startswith(report.id):
             return report

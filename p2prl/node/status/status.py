@@ -33,7 +33,6 @@ from p2prl.peers.reach import where_invite_works
 from p2prl.planning.footprint import measured_pace
 from p2prl.records import Version
 from p2prl.runtime.accelerator import accelerator_bytes
-from p2prl.runtime.program import with_home, with_program_name
 from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.status import finite, rfc3339
@@ -297,7 +296,7 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
         last=metrics,
         learners=learner_rows(stores.versions.history()),
         bottleneck=limit.stage,
-        advice=with_program_name(bottleneck.advice(limit, time_left_s, step_s)),
+        advice=stores.context.log.as_typed(bottleneck.advice(limit, time_left_s, step_s)),
         eval_functions={
             name: (functions_now.get(name), functions_before.get(name)) for name in recipe.reward.functions
         },
@@ -345,16 +344,11 @@ def find_problems(stores: Stores, supervisor: Supervisor) -> tuple[status.Health
             code=FAILURES.get(name, "loop_failed"),
             level="error",
             message=f"the {name} loop failed lately, and starts again by itself: {health.error}",
-            fix=with_program_name("see p2prl logs --level error"),
+            fix=stores.context.log.as_typed("see p2prl logs --level error"),
             since=rfc3339(health.failed_at),
         )
         for name, health in supervisor.health.items()
         if not health.ok
-    ]
-    command = stores.context.home.command
-    items = [
-        msgspec.structs.replace(item, message=with_home(item.message, command), fix=with_home(item.fix, command))
-        for item in items
     ]
     return tuple(sorted(items, key=lambda item: (item.code, item.message)))
 

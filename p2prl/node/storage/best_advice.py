@@ -5,7 +5,6 @@ from p2prl.evaluation.conditions import reward_step
 from p2prl.evaluation.curves.curve_table import Source
 from p2prl.founder_code.consent import reads_trainer_state
 from p2prl.node.storage.stored_ranking import StoredRanking
-from p2prl.runtime.program import with_program_name
 from p2prl.step_records import Recoveries
 
 
@@ -16,7 +15,7 @@ def best_warnings(versions: StoredRanking) -> list[str]:
     first = scores[0]
     if doubt := versions.doubt(here):
         fix, command = levels.remedy(versions.recipe, versions.reward_levels(), doubt)
-        advice = with_program_name(fix.replace("{}", f"`{command}`"))
+        advice = fix.replace("{}", f"`{command}`")
         return [f"version {best_step} has the highest score, but may not be the best: {doubt}. To find that, {advice}"]
     warnings = []
     if first.step in {0, versions.base.step} and first.reward >= best and not 0 < first.step == best_step:

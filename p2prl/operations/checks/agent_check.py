@@ -84,7 +84,7 @@ def _unchecked(opened: Opened, recipe: Recipe, habits: Habits) -> list[str]:
     stop = recipe.sampling.stop
     parts = [
         "With reward.network the agent may call a paid service, so it got only two made-up episodes. Nothing has checked "
-        "whether it trims turns, caches responses or plays too long (docs/tools.md)."
+        "whether it trims turns, caches responses or plays too long (docs/agents.md)."
     ]
     marks = (*closing_tags(opened.messages_json), *habits.cut_marks)
     if mark := next((each for each in marks if each not in ("</think>", *stop)), None):

@@ -25,6 +25,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity, is_peer_id
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import FRIENDS_PROGRAM
 
 NEW_RECIPE = "the new recipe"  # its name in errors
 
@@ -114,4 +115,6 @@ def revoke_in_lineage(home: Home, recipe: Recipe, founder: Identity, peers: Coll
 def check_peers(peers: Collection[str]) -> None:
     for peer in peers:
         if not is_peer_id(peer):
-            raise ConfigError(f"{peer!r} is not a peer id. The learner's owner finds it with: p2prl id RECIPE")
+            raise ConfigError(
+                f"{peer!r} is not a peer id. The learner's owner finds it with: {FRIENDS_PROGRAM} id RECIPE"
+            )

@@ -1,4 +1,4 @@
-"""The cells of the table in docs/scaling.md stay within their plans, and the check finds planted faults."""
+"""The cells of `p2prl plan --table` stay within their plans, and the check finds planted faults."""
 
 from unittest.mock import patch
 

@@ -50,7 +50,8 @@ class Founder:
     def follow(self, command: str, *more: str) -> dict[str, float]:
         """Return the reward functions of the recipe's file afterwards, with their weights."""
         words = [
-            {"RECIPE": str(self.path)}.get(word, word) for word in shlex.split(command.replace("FUNCTION", "exact"))
+            {"EDITED.toml": str(self.path)}.get(word, word)
+            for word in shlex.split(command.replace("FUNCTION", "exact"))
         ]
         result = p2prl(self.home, *words[1:], *more)
         assert result.exit_code == 0, result.output
@@ -83,7 +84,9 @@ def test_a_function_that_is_added_as_advised_only_judges_versions(tmp_path, last
 def test_other_edits_go_together_with_a_new_measure(tmp_path, before, after, more, weights):
     founder = Founder(tmp_path, before, best_by="centred")
     founder.code.write_text(after)
-    assert founder.follow("p2prl recipe continue RECIPE --no-trust-code --set eval.best_by=exact", *more) == weights
+    assert (
+        founder.follow("p2prl recipe continue EDITED.toml --no-trust-code --set eval.best_by=exact", *more) == weights
+    )
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_mistakes_show_before_anyone_trains():
         [*sums(10, 12, "completion"), *sums(70, 71, "completion"), wrong, wrong | {"completion": "1" * 99}],
     )
     recipe, said = new("mine", *SOLVED)
-    assert recipe.warm_start_step == 1 and recipe.needs == "0.9.0"
+    assert recipe.warm_start_step == 1 and recipe.needs == "0.10.0"
     assert "on 9 demonstrations" in said and "10+10=\u27e602" in said
     assert "4 of 14 (first in row 9) have a prompt of the test set" in said and "(first in row 14) are longer" in said
     assert "mean of 0.889" in said and "row 13" in said

@@ -54,7 +54,7 @@ def test_offers_are_accepted_by_name_or_all_at_once_but_a_shared_name_is_refused
     for module in (accept, commands):
         monkeypatch.setattr(module, "list_helpers", lambda home, swarm: (rows, True))
     shown = p2prl(root, "helpers", *SUMS).output
-    assert "\x1b" not in shown and "swarm accept --all" in shown
+    assert "\x1b" not in shown and "swarm accept --recipe sums --all" in shown
     refusal = p2prl(root, "accept", "ann", *SUMS, fails=True).output
     assert ANN in refusal and EVE in refusal and not helpers_of(root).accepted
     p2prl(root, "accept", "carl", *SUMS, fails=True)

@@ -17,7 +17,7 @@ from tests import families
 from tests.unit.cli import test_own_data
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("verifiers")]  # which brings openai
-MANUAL = (Path(__file__).parents[3] / "docs" / "tools.md").read_text()
+MANUAL = (Path(__file__).parents[3] / "docs" / "agents.md").read_text()
 AGENT = re.search(r"# agent.py\n(.*?)```", MANUAL, re.DOTALL)[1]
 NEW = "recipe new quiz --model folder:model --data rows.jsonl --agent agent.py --no-try --set sampling.max_new_tokens=2"
 

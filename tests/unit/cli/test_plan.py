@@ -1,6 +1,7 @@
-"""`p2prl plan`: for people, for programs, and the table in docs/scaling.md."""
+"""`p2prl plan`: for people, for programs, and as a table."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -17,10 +18,13 @@ def p2prl(home: Path, *args: str) -> tuple[int, str]:
     return done.exit_code, done.output
 
 
-def test_the_page_has_the_table_that_the_command_prints(tmp_path: Path) -> None:
+def test_the_table_has_the_smallest_cards_that_the_manual_names(tmp_path: Path) -> None:
     code, text = p2prl(tmp_path, "plan", "--table")
     assert code == 0 and text.count("Qwen3 ") == 10
-    assert text in PAGE.read_text()
+    rows = {cells[1]: cells[2:] for line in text.splitlines() if len(cells := re.split(r" ?\| ?", line)) > 2}
+    for size in ("1.7B", "4B", "8B"):
+        cells = zip(rows[""], rows[f"Qwen3 {size}, LoRA"], strict=True)
+        assert f"{size} with {next(card for card, cell in cells if cell.startswith('all'))}" in PAGE.read_text()
     code, of_recipe = p2prl(tmp_path, "plan", "qwen-five-tasks", "--table")
     assert code == 0 and of_recipe.count("Qwen3 ") == 10 and of_recipe != text
 

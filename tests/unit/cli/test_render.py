@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from p2prl.cli.main import COMMANDS
 from p2prl.cli.render import fold, format_duration, peers_text, sanitise, size, status_text, table
 from p2prl.runtime import program
-from p2prl.runtime.program import with_program_name
+from p2prl.runtime.program import as_typed
 from p2prl.step_records import LearnerRow
 from p2prl.telemetry.status import GivenStatus, HealthItem, NodeStatus, PeerRow, StateStatus, Status, TrainingStatus
 
@@ -91,10 +91,7 @@ def test_long_lines_break_between_words_below_their_text() -> None:
 
 def test_messages_name_the_command_that_the_user_typed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PRL_COMMAND", "bin/p2prl")
-    assert (
-        with_program_name("see `p2prl logs`; p2prl knows bin/p2prl run")
-        == "see `bin/p2prl logs`; p2prl knows bin/p2prl run"
-    )
+    assert as_typed("see `p2prl logs`; p2prl knows bin/p2prl run") == "see `bin/p2prl logs`; p2prl knows bin/p2prl run"
     assert sorted([*COMMANDS, "COMMAND", "--install"]) == sorted(program.COMMANDS.split("|")), "all commands are known"
 
 
@@ -115,3 +112,24 @@ def test_a_newcomers_progress_fits_100_columns():
     row = PeerRow(peer_id="x" * 52, name="thoughtful-salamander", role="full", checked=(3, 10), tokens_per_s=1200)
     text = peers_text([row], 100)
     assert "checks 3/10" in text and max(map(len, text.splitlines())) <= 100
+
+
+@pytest.mark.parametrize(
+    ("written", "shown"),
+    [
+        ("see p2prl report.", "see {} report 'my run.toml'."),
+        ("p2prl report 12ab", "{} report 12ab"),
+        ("`p2prl export DIR` or `x --recipe y`", "`{} export --recipe 'my run.toml' DIR` or `x --recipe y`"),
+        ("p2prl export DIR --recipe FILE", "{} export DIR --recipe FILE"),
+        ("p2prl recipe continue --best", "{} recipe continue --from 'my run.toml' --best"),
+        ("p2prl recipe continue EDITED.toml", "{} recipe continue --from 'my run.toml' EDITED.toml"),
+        ("p2prl recipe continue other.toml", "{} recipe continue other.toml"),
+        ("p2prl eval RECIPE --version N", "{} eval 'my run.toml' --version N"),
+        ("p2prl status, and bin/p2prl run 'INVITE'", "{} status, and bin/p2prl run 'INVITE'"),
+    ],
+)
+def test_advice_names_the_program_the_home_and_the_run_once(monkeypatch, written, shown):
+    monkeypatch.setenv("P2PRL_COMMAND", "/my code/bin/p2prl")
+    place = (("--home", "/my home"), "my run.toml")
+    expected = shown.format("'/my code/bin/p2prl' --home '/my home'")
+    assert as_typed(written, *place) == as_typed(expected, *place) == expected

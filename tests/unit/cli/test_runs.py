@@ -3,22 +3,24 @@
 import json
 import re
 import shlex
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
-from msgspec.structs import replace
 
 import p2prl as api
 from p2prl.cli.main import group
 from p2prl.cli.swarm.join import set_up
+from p2prl.core.context import make_log
 from p2prl.core.runs import find_run
 from p2prl.evaluation.best import keep_if_best
 from p2prl.evaluation.diagnosis.advice import finding
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.node.node import take_lock
-from p2prl.node.report import addressed, make_report
+from p2prl.node.report import make_report
 from p2prl.node.storage.leftovers import of_other_recipes
 from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
@@ -29,6 +31,7 @@ from tests.unit.cli.test_weights import p2prl
 from tests.unit.web.nodes import served_in_thread, status
 
 LONGER = ("--set", "learner.last_version=9", "--yes")
+ADVISED = ("p2prl report", "p2prl export model --best", "p2prl answers", f"p2prl recipe continue {shlex.join(LONGER)}")
 
 
 def write(name: str, rate: str, header: str = "") -> str:
@@ -83,20 +86,50 @@ def test_a_file_continues_its_own_run(home, rate):
     assert (made["parent"][:8], made["step"]) == (parent, 3)
 
 
-def test_the_advice_on_the_page_acts_on_the_reported_run_and_not_on_the_last_one(home):
+def advice_of_the_report(home):
+    return [each["command"] for each in json.loads(p2prl(home, "report", "calm", "--json").stdout)["findings"]]
+
+
+def advice_of_the_list(home):
+    rows = json.loads(p2prl(home, "runs", "--json").stdout)["runs"]
+    return [each["command"] for row in rows if row["name"] == "calm" for each in row["findings"]]
+
+
+def advice_of_the_page(home):
+    return re.findall("`(.*?)`", " ".join(each.fix for each in make_report(read_versions(home, "calm")).findings))
+
+
+def advice_of_the_log(home):
+    lines = []
+    log = make_log(
+        home, find_run(home, "calm").recipe, SimpleNamespace(unix=time.time), write=lambda *line: lines.append(line)
+    )
+    for number, each in enumerate(ADVISED):
+        log.notice(str(number), "message", each)
+    assert [values["fix"] for _, _, values in lines] == [notice.fix for notice in log.notices.values()]
+    return [notice.fix for notice in log.notices.values()]
+
+
+@pytest.mark.parametrize("advice_of", [advice_of_the_report, advice_of_the_list, advice_of_the_page, advice_of_the_log])
+def test_advice_acts_on_its_own_home_and_run_and_not_on_the_last_one(home, monkeypatch, advice_of):
     calm = find_run(home, "calm")
-    advised = ("report", "export best-model --best", "answers", "recipe continue --set learner.last_version=9 --yes")
-    findings = tuple(finding("code", 1, "message", "run {}", f"p2prl {each} --json") for each in advised)
-    report = addressed(replace(make_report(read_versions(home, "calm")), findings=findings), home)
+    findings = [finding("code", 1, "message", "run {}", each) for each in ADVISED]
+    monkeypatch.setattr("p2prl.node.report.diagnose", lambda run: findings)
     replies = []
-    for each in report.findings:
-        program, *words = shlex.split(each.command)
-        assert program == "p2prl" and f"`{each.command}`" in each.fix
-        done = CliRunner().invoke(group, words)
+    for command in advice_of(home):
+        program, *words = shlex.split(command)
+        assert program == "p2prl"
+        done = CliRunner().invoke(group, [*words, "--json"])
         assert done.exit_code == 0, done.output
         replies.append(json.loads(done.stdout))
     reported, exported, _, continued = replies
     assert (reported["id"], exported["step"], continued["parent"][:8]) == (calm.id, 1, calm.id)
+
+
+def test_a_command_for_one_run_advises_commands_for_that_run(home):
+    command = p2prl(home, "report", "calm").stdout.rpartition("Read some with: ")[2]
+    assert shlex.split(command) == ["p2prl", *home.options, "answers", "--recipe", "calm"]
+    assert f"`p2prl {shlex.join(home.options)} env list`" in p2prl(home, "env", "show", "gym:nothing").stderr
 
 
 def test_a_file_of_no_known_run_says_which_one_it_continues(home):

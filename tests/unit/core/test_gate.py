@@ -8,8 +8,10 @@ import pytest
 from p2prl.core import gate
 from p2prl.core.members import Members, Ticket
 from p2prl.errors import BadSignature, ConfigError, NotMember, StoreError
+from p2prl.network.meeting import proof
 from p2prl.network.transport import BY_IPFS, JoinReport
 from p2prl.peers import lineage_exchange, loop, reach
+from p2prl.runtime import codec
 from p2prl.runtime.paths import Home
 from tests.factories import SWARM, identity
 from tests.sim.memory_transport import MemoryNetwork, MemoryTransport
@@ -65,6 +67,27 @@ async def test_no_request_passes_in_either_direction_without_the_current_secret(
             await caller.gate.call(callee, "echo", b"rollouts")
     assert [node.requests for node in nodes] == [[b"after"], [b"before"], []]
     assert friend.members.ticket == owner.members.ticket != other.members.ticket
+
+
+async def test_a_removal_by_a_command_ends_the_files_key_at_once(tmp_path):
+    home = Home.locate(tmp_path / "with a key")
+    running = Members(home, SWARM)
+    running.found(identity(0), 1.0, b"", file_secret=bytes(32))
+    network = MemoryNetwork(1)
+    owner, stranger = network.transport(OWNER), network.transport(OTHER)
+    gate.Gate(owner, running)
+    await owner.start()
+    await stranger.start()
+    await stranger.join(owner.addresses())
+
+    async def is_admitted():
+        request = codec.encode(gate.Pass(0, proof(bytes(32), OTHER, OWNER)))
+        reply = codec.decode(await stranger.call(OWNER, gate.METHOD, request), gate.Pass)
+        return reply.proof == proof(bytes(32), OWNER, OTHER)
+
+    assert await is_admitted()
+    Members(home, SWARM).replace_secret(identity(0), 2.0, [], [FRIEND])
+    assert not await is_admitted()
 
 
 @pytest.mark.parametrize("now", [5.0, 20.0], ids=["a slow clock", "a right one"])

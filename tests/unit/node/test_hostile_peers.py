@@ -187,7 +187,9 @@ def test_a_chain_longer_than_one_stream_is_joined_by_its_milestones(
 
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         leader = lives[0].stores.versions
-        assert leader.head.step > 12
+        async with asyncio.timeout(5):
+            while leader.head.step <= 12:
+                await asyncio.sleep(0.1)
         late = Place(attacker.world, 7)
         life = Life(attacker.world, late, (places[0].address,))
         try:

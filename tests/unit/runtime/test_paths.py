@@ -18,8 +18,7 @@ def test_folders_are_private_whatever_the_umask(tmp_path: Path) -> None:
 
 
 def test_a_command_names_the_home_unless_it_is_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("P2PRL_HOME", "P2PRL_COMMAND"):
-        monkeypatch.delenv(name, raising=False)
+    monkeypatch.delenv("P2PRL_HOME", raising=False)
     assert Home.locate().command == "p2prl"
     assert Home.locate("/tmp/my second").command == "p2prl --home '/tmp/my second'"
     monkeypatch.setenv("P2PRL_COMMAND", "bin/p2prl")  # as that script does, so that what is printed can be typed
