@@ -1,4 +1,4 @@
-"""`bin/bench fake-gpu`: each cell of the table in docs/scaling.md on torch's fake tensors, with its memory beside the plan.
+"""`bin/bench fake-gpu`: each cell of `p2prl plan --table` on torch's fake tensors, with its memory beside the plan.
 
 Engine and trainer are measured apart, as the two processes that they are. They fit together if each stays within its own
 plan, and leaves only its planned copy of the base model on the card at the end of its turn.

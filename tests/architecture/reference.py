@@ -27,6 +27,7 @@ Generated from the code by `python -m tests.architecture.reference`.
 
 Every key but `name` is part of the swarm id, so a change needs [a successor](steering.md). `bin/p2prl recipe show NAME`
 prints a recipe with all its values. *Experimental* keys work and will stay, but have no measured gain.
+The section `[parent]` is left out here, since only `recipe continue` writes it.
 
 A default is what a missing key means in schema 5; `recipe new` writes [better values](learning.md) for some.
 A recipe means the same in every later release: before schema 5, `step_unsolved` and `relative_grad_norm` are off,
@@ -67,7 +68,7 @@ def tables(model: type[BaseModel], path: str = "") -> Iterator[str]:
     rows = []
     inner = []
     for name, field in model.model_fields.items():
-        if path + name in UNUSED_KEYS:
+        if path + name in (*UNUSED_KEYS, "parent"):
             continue
         key = field.alias or name
         if is_section(field.annotation):

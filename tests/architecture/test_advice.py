@@ -32,7 +32,7 @@ def test_the_search_finds_what_it_should() -> None:
 
 
 def test_no_message_names_the_script_of_a_checkout() -> None:
-    """An installed package has no such file. `program.with_program_name` puts it in where the user typed it."""
+    """An installed package has no such file. `program.as_typed` puts it in where the user typed it."""
     files = [path for path in (ROOT / "p2prl").rglob("*") if path.suffix in TEXTS and path.is_file()]
     files = [path for path in files if path.name not in FOR_NEWCOMERS]
     assert [path.name for path in files if "bin/p2prl" in path.read_text("utf-8")] == ["program.py"]
