@@ -187,9 +187,8 @@ def test_a_chain_longer_than_one_stream_is_joined_by_its_milestones(
 
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         leader = lives[0].stores.versions
-        async with asyncio.timeout(5):
-            while leader.head.step <= 12:
-                await asyncio.sleep(0.1)
+        await asyncio.sleep(3)
+        assert leader.head.step > 12
         late = Place(attacker.world, 7)
         life = Life(attacker.world, late, (places[0].address,))
         try:
