@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -38,6 +39,7 @@ def is_dataset_source(source: str) -> bool:
     return source.startswith(HUB_PREFIX) or (":" not in source and (is_path or os.path.isdir(source)))
 
 
+@lru_cache
 def split_of(name: str) -> str:
     """Return the split that a name or path mentions, like "test" for "main/test-00000-of-00001.parquet"; or ""."""
     for part in reversed(PurePosixPath(name).parts):

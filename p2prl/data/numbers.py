@@ -50,6 +50,8 @@ def only_number(text: str) -> Fraction | None:
 
 def is_number(text: str) -> bool:
     """Whether the text is a number and nothing else, but for a currency or percent sign."""
+    if text.isascii() and text.isdecimal():
+        return len(text) <= MAX_NUMBER_CHARACTERS
     return only_number(text) is not None and bool(_DECORATION.fullmatch(_NUMBER.sub("", _normalised(text))))
 
 

@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -27,6 +28,7 @@ DELIMITERS = ",;\t|"
 MAX_TITLE_ROWS = 30
 MAX_TABLE_COLUMNS = 1000
 MAX_HEADER_CHARACTERS = 2**16
+MAX_CACHED_NAMES = 1024  # Every row repeats the same few column names.
 MAX_CELL_CHARACTERS = 2**24
 MAX_LITERAL_CHARACTERS = 2**20  # of a list in Python's notation, whose parser takes far more memory than JSON's
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
@@ -56,12 +58,14 @@ class _BadQuotes(ConfigError):
     pass
 
 
+@lru_cache(MAX_CACHED_NAMES, typed=True)
 def column_name(name: object) -> str:
     """Return "question" for " Question" and "QUESTION". Names in mixed case, like answerKey, stay."""
     text = " ".join(str(name).replace("\ufeff", "").split())
     return text.lower() if text.isupper() or text.istitle() or text == text.capitalize() else text
 
 
+@lru_cache(MAX_CACHED_NAMES)
 def folded(name: str) -> str:
     """Return what "Correct Answer", correct_answer and correctAnswer have in common."""
     return "".join(name.split()).replace("_", "").replace("-", "").casefold()
