@@ -13,6 +13,7 @@ from datetime import datetime
 import click
 
 from p2prl.cli.advice import in_this_invocation
+from p2prl.runtime.program import has_command
 from p2prl.runtime.text import counted, escape, truncate
 from p2prl.telemetry.progress import best_text, held_out_text, pace_text, progress_text, warm_start_text
 from p2prl.telemetry.status import GivenStatus, PeerRow, Status, role_name
@@ -34,9 +35,13 @@ IPFS_TEXT = {
 }
 
 
-def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
-    """Print text that may be untrusted. Every command prints through this."""
-    text = in_this_invocation(escape(text, keep="\n"))
+def echo(text: str, *, err: bool = False, nl: bool = True, verbatim: bool = False) -> None:
+    """Print text that may be untrusted. Every command prints through this.
+
+    With `verbatim`, the text is a user's or a model's, so what looks like a command in it is no advice of ours.
+    """
+    text = escape(text, keep="\n")
+    text = text if verbatim else in_this_invocation(text)
     if (sys.stderr if err else sys.stdout).isatty():
         width = shutil.get_terminal_size().columns
         text = "\n".join(fold(line, width) for line in text.split("\n"))
@@ -46,9 +51,9 @@ def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
 def fold(line: str, width: int) -> str:
     """Wrap a long line, with a hanging indent after its label.
 
-    A line with a comment or an overlong word, such as an address, stays unwrapped so that it can be copied.
+    A line with a command, a comment or an overlong word, such as an address, stays unwrapped so that it can be copied.
     """
-    if len(line) <= width or "# " in line or max(map(len, line.split()), default=0) >= width:
+    if len(line) <= width or has_command(line) or "# " in line or max(map(len, line.split()), default=0) >= width:
         return line
     label = re.match(r" *(?:\S+ )*\S+ {2,}(?=\S)| *", line)
     indent = label.end() if label and label.end() <= width // 3 else 0

@@ -78,7 +78,8 @@ def find_problems(metrics: Mapping[str, float], failure: str = "") -> dict[str, 
     if (share := metrics.get("tool_failures", 0.0)) > 0.5:
         problems[CALLS_FAIL] = (
             f"{share:.0%} of the tool calls fail" + (f", such as: {failure}" if failure else ""),
-            "read the errors with p2prl answers or p2prl generate, and correct the tool or the learner's reward.* settings",
+            "read the errors with p2prl answers or p2prl generate RECIPE, and correct the tool or the learner's "
+            "reward.* settings",
         )
     if (share := metrics.get(AGENT_FAILURES, 0.0)) >= NOTABLE_SHARE:
         problems[AGENT_FAILS] = (

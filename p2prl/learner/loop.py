@@ -56,6 +56,7 @@ from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.runtime.text import quote
 from p2prl.runtime.waiting import wait_for
 from p2prl.step_records import (
@@ -502,7 +503,7 @@ class LearnerLoop:
         self._context.log.notice(
             "engine_disagrees",
             f"fresh rollouts disagree with the learner's policy: those of {named}",
-            "nodes with that engine should run `p2prl recipe check`, or set rollout.engine to another one",
+            f"nodes with that engine should run `{FRIENDS_PROGRAM} recipe check`, or set rollout.engine to another one",
         )
 
     async def _train(self, step: StepInput, snapshot: Path, restored: DeltaBase | None) -> Outcome:

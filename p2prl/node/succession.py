@@ -22,6 +22,7 @@ from p2prl.recipe import Recipe
 from p2prl.recipe.outdated import why_outdated
 from p2prl.runtime.backoff import backoff_s
 from p2prl.runtime.identity import friendly_name, unique_name
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.runtime.releases import UPDATE
 
 POLL_S = 1.0
@@ -116,8 +117,8 @@ def takeover_notice(context: NodeContext, members: Members, heir: str, swarm: by
     who = f", with {' and '.join(followers[:3])}" if followers else ""
     return Decision(
         message=f"{name} has taken this run over as its owner, and goes on as {run}{who}. This node trains apart from that",
-        fix=f"to join, ask that node to run `p2prl swarm roster --add {context.me}`, and run its invite. To keep the run "
-        f"yours: {command} swarm revoke {heir}",
+        fix=f"to join, ask that node to run `{FRIENDS_PROGRAM} swarm roster --add {context.me}`, and run its invite. "
+        f"To keep the run yours: {command} swarm revoke {heir}",
     )
 
 
@@ -129,9 +130,15 @@ def outdated_notice(context: NodeContext) -> tuple[str, str]:
     )
     step = f"{context.home.command} recipe continue --from {recipe.run_id}"
     if recipe.learner.founder and not context.home.founder.exists():
-        return message, "its founder can train it on with `p2prl recipe continue`, and this node then follows"
+        return (
+            message,
+            f"its founder can train it on with `{FRIENDS_PROGRAM} recipe continue`, and this node then follows",
+        )
     if context.members and context.members.owner != context.me:
-        return message, "its owner can train it on with `p2prl recipe continue`, and this node then follows"
+        return (
+            message,
+            f"its owner can train it on with `{FRIENDS_PROGRAM} recipe continue`, and this node then follows",
+        )
     fix = f"to train on under today's rules, with the same weights and members: {step}"
     return message, f"if no other member has done so yet, {fix}" if recipe.is_open_to_all else fix
 

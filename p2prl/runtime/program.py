@@ -18,14 +18,16 @@ COMMANDS = (
 )
 FRIENDS_PROGRAM = "bin/p2prl"  # Others install p2prl as the manual says, and have their own homes.
 
-_WRITTEN = re.compile(rf"(?<![\w./-])p2prl(?= ({COMMANDS})\b)")
-_UNNAMED = r"(?![^`\n]*? --(?:recipe|from)\b)"
+_WRITTEN = rf"(?<![\w./-])p2prl(?= ({COMMANDS})(?![\w-]))"
+_SHOWN = re.compile(rf"p2prl'? (?:--home|{COMMANDS})\b")
+_UNNAMED = r"(?![^`\n]{0,500}? --(?:recipe|from)\b)"
 _NAMING_A_RUN = (  # Each pattern follows the program and the home, and the run replaces what its group does not match.
     (
-        r"(answers|chat|export|track|data export|swarm (?:accept|card|helpers|page|revoke|roster))\b" + _UNNAMED,
+        r"(answers|chat|export|track|data export|swarm (?:accept|card|helpers|page|revoke|roster))(?![\w-])" + _UNNAMED,
         "--recipe ",
     ),
     (r"(recipe continue)(?= -| EDITED\b|[^ \w]|$)" + _UNNAMED, "--from "),  # A file names its own run.
+    (r"(weights)(?= list\b|[^ \w]|$)", "--recipe "),
     (r"(report)(?= -|[^ \w]|$)", ""),
     (r"(eval|generate|env show|recipe demonstrations) RECIPE\b", ""),
 )
@@ -52,13 +54,19 @@ def as_typed(text: str, home_options: Sequence[str] = (), run: str = "") -> str:
     if "p2prl" not in text:
         return text
     start = command_start(home_options)
-    text = _WRITTEN.sub(lambda found: command_start() if found[1] == "--install" else start, text)
+    # A start that is written out already stays, although its paths may look like a command.
+    either = f"{_WRITTEN}|{re.escape(start)}"
+    text = re.sub(either, lambda found: command_start() if found[1] == "--install" else start, text)
     for pattern, option in _NAMING_A_RUN if run else ():
         named = option + shlex.quote(run)
         text = re.sub(
             rf"(?<![\w./-]){re.escape(start)} {pattern}", lambda found, named=named: f"{start} {found[1]} {named}", text
         )
     return text
+
+
+def has_command(text: str) -> bool:
+    return _SHOWN.search(text) is not None
 
 
 def install_command(extra: str) -> str:

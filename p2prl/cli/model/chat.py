@@ -76,7 +76,9 @@ def chat(
     recipe = versions.recipe
     images = read_pixels(home, recipe, files)
     if recipe.tools.agent:
-        echo("You talk to the model without its agent. To watch the agent, use p2prl generate", err=True)
+        echo(
+            f"You talk to the model without its agent. To watch the agent, use p2prl generate {recipe.run_id}", err=True
+        )
     has_tools = recipe.has_tools and not recipe.tools.agent
     offers_tools = has_tools and settle_consent(home, recipe, "", trust_code, settings, Terminal())
     if has_tools and not offers_tools:
@@ -173,7 +175,7 @@ def _talk(
             turn = sampled.completions[0][0]
             is_cut = turn.finish_reason == "length"
             text = (tokenizer.decode_with_tags if tools else tokenizer.decode)(turn.token_ids)
-            echo(readable(text) + (" ..." if is_cut else ""))
+            echo(readable(text) + (" ..." if is_cut else ""), verbatim=True)
             results = await tools.run_calls(turn.token_ids, chat) if tools and turns_left and not is_cut else None
             chat = [*chat, *turn.token_ids]
             if results is None:
@@ -209,4 +211,4 @@ def _talk(
 
 def _show_results(texts: list[str]) -> None:
     for text in texts:
-        echo(f"environment: {text.strip()}")
+        echo(f"environment: {text.strip()}", verbatim=True)

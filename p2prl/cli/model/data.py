@@ -84,7 +84,7 @@ def no_archive(versions: "StoredVersions") -> str:
     elsewhere = ". There are rollouts of another swarm: name its recipe with --recipe" if others.is_dir() else ""
     return (
         f"no rollouts of the swarm {versions.recipe.name} are kept here. A node keeps them while it trains with these "
-        f"settings: {versions.home.command} run --set learner.keep=all{elsewhere}"
+        f"settings: {versions.home.command} run {versions.recipe.run_id} --set learner.keep=all{elsewhere}"
     )
 
 

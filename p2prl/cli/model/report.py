@@ -5,7 +5,7 @@ from textwrap import indent
 import click
 import msgspec
 
-from p2prl.cli.advice import names_the_run
+from p2prl.cli.advice import in_this_invocation, names_the_run
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, table
 from p2prl.environments.display import cut_middle
@@ -29,7 +29,7 @@ def report(ctx: click.Context, run: str, as_json: bool) -> None:
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **msgspec.to_builtins(found)})
     else:
-        echo(report_text(found))
+        echo(report_text(found), verbatim=True)  # The report has named its own commands.
 
 
 def report_text(report: Report) -> str:
@@ -48,7 +48,8 @@ def report_text(report: Report) -> str:
         titles = ("LABEL", "PROMPTS", "RIGHT BEFORE", "RIGHT AFTER", "GIVEN")
         parts.append(table(titles, [*map(_label_cells, report.labels)]))
     parts += [*map(_example_text, report.examples)] or [
-        "This node has not evaluated two versions, so it has no completions to compare. Read some with: p2prl answers"
+        "This node has not evaluated two versions, so it has no completions to compare. Read some with: "
+        + in_this_invocation("p2prl answers")
     ]
     return "\n\n".join(parts)
 

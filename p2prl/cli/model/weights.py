@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING
 import click
 
 from p2prl.api.client import NodeFile, is_running
-from p2prl.cli.options import home_of, json_command, json_option, print_json, wants_json
+from p2prl.cli.advice import NAMED_RUN
+from p2prl.cli.options import home_of, json_command, json_option, print_json, run_option, wants_json
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError, HomeLocked, StoreError
 from p2prl.evaluation.best import find_unsaved
@@ -39,10 +40,13 @@ FOUND_CORRUPT = 1  # exit code
 
 
 @click.group(invoke_without_command=True)
+@run_option
 @json_option
 @click.pass_context
-def weights(ctx: click.Context, as_json: bool) -> None:
+def weights(ctx: click.Context, run: str, as_json: bool) -> None:
     """Show what takes up the node's disk space, and verify or delete versions of the model."""
+    if run and ctx.invoked_subcommand not in (None, "list"):
+        raise click.UsageError(f"`weights {ctx.invoked_subcommand}` covers the whole home, so leave out --recipe.")
     if ctx.invoked_subcommand is None:
         _list(ctx, as_json, NUM_SHOWN)
 
@@ -279,7 +283,7 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, forget: str | None, as_j
 def _versions(ctx: click.Context) -> "StoredVersions":
     from p2prl.node.storage.stored_versions import read_versions
 
-    return read_versions(home_of(ctx))
+    return read_versions(home_of(ctx), ctx.meta.get(NAMED_RUN) or "")
 
 
 def _store(home: Home) -> "WeightStore":

@@ -26,6 +26,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.telemetry.status import BeforeAndAfter, GivenStatus, Status
 from p2prl.versions.chain.credit import (
     Credit,
@@ -81,7 +82,8 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
         all_groups = msgspec.structs.replace(ever, of_groups=versions.chain[-1].num_groups)
         echo(write_receipt(versions.ids[versions.head.step], all_groups, key, versions.recipe.swarm_id))
         echo(
-            "Any member of the swarm can check it: p2prl credit --check RECEIPT" + (" --proof FILE" if proof else ""),
+            f"Any member of the swarm can check it: {FRIENDS_PROGRAM} credit --check RECEIPT"
+            + (" --proof FILE" if proof else ""),
             err=True,
         )
         return
@@ -163,7 +165,7 @@ def _check(versions: StoredVersions, text: str, proof: Path | None) -> None:
     groups = sum(manifest.workers.count(short_peer_hash(receipt.signer)) for manifest in before)
     of_groups = known[step][1].num_groups
     if groups < claimed.groups and len(before) < step:
-        ask = f"Ask {name} for the others: p2prl credit --receipt --proof FILE"
+        ask = f"Ask {name} for the others: {FRIENDS_PROGRAM} credit --receipt --proof FILE"
         ask = "The proof lacks the others, or their learners are unknown here" if proof else ask
         raise P2prlError(
             f"this node has {len(before)} of the receipt's {step} versions, which name {groups} groups of {name}; the "

@@ -89,7 +89,7 @@ def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
         print_json({"schema": 1, "swarm": loaded.swarm_id.hex(), "recipe": values, "sources": sources})
         return
     text = _explained(loaded, _without_none(values), {key: explained(each) for key, each in choices.items()})
-    echo(f"# swarm id {loaded.swarm_id.hex()}\n{text}", nl=False)
+    echo(f"# swarm id {loaded.swarm_id.hex()}\n{text}", nl=False, verbatim=True)
 
 
 @recipe.command()

@@ -106,12 +106,12 @@ def show(
         echo(f"! {escape(note)}")
     for prompt in (*reply.prompts, reply.held_out):
         title = prompt.index if prompt in reply.prompts else "a test prompt (held out)"
-        echo(f"\n--- {title}\n{prompt.prompt}")
+        echo(f"\n--- {title}\n{prompt.prompt}", verbatim=True)
         for turn, answer in enumerate(prompt.answers):
             reward_text = f", reward {prompt.reward}" if turn == len(prompt.answers) - 1 else ""
-            echo(f"--- reference answer{reward_text}\n{answer}")
+            echo(f"--- reference answer{reward_text}\n{answer}", verbatim=True)
             if turn < len(prompt.said):  # `said`: the environment's replies
-                echo(f"--- reply\n{prompt.said[turn]}")
+                echo(f"--- reply\n{prompt.said[turn]}", verbatim=True)
     if reply.parameters:
         echo("\nparameters:\n  " + "\n  ".join(map(escape, reply.parameters)))
 
@@ -136,7 +136,7 @@ def score(
         print_json(reply_of(reply))
         return
     for environment_turn in reply.said:
-        echo(f"--- reply\n{environment_turn}")
+        echo(f"--- reply\n{environment_turn}", verbatim=True)
     echo(f"{reply.reward:g}  {escape(reply.detail)}")
 
 
@@ -173,7 +173,7 @@ def _show_recipe(
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **msgspec.to_builtins(look)})
     else:
-        echo(str(look))
+        echo(str(look), verbatim=True)
     if folder:
         write_images(home_of(ctx), name, count, folder, Terminal())
     if look.completion is not None and look.reward is None:

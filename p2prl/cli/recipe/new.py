@@ -164,7 +164,7 @@ def new(
         tries = tries is not False
     if name is None:
         raise click.UsageError(
-            "Missing argument 'NAME'. In a terminal, `p2prl recipe new` without options asks for it.", ctx
+            "Missing argument 'NAME'. In a terminal, this command asks for it if it gets no options.", ctx
         )
     path = out or Path(f"{name}.toml")
     names_the_run(ctx, None, str(path))
@@ -199,7 +199,7 @@ def new(
     if made.fit is not None:
         echo(f"What the computers will do:\n{fit_text(made.fit)}")
     if made.look is not None:
-        echo(str(made.look))
+        echo(str(made.look), verbatim=True)
     echo(f"Wrote {path} (swarm id {made.recipe.swarm_id.hex()}).")
     if tries:
         _try(ctx, path, made.recipe)

@@ -14,6 +14,7 @@ from p2prl.cli.terminal import Terminal
 from p2prl.errors import NoDaemon
 from p2prl.operations.results import Successor
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.runtime.releases import is_older
 
 
@@ -127,7 +128,7 @@ def _consequences(made: Successor) -> str:
         optimiser = f"starts anew, since {made.optimiser_change} changed"
     else:
         optimiser = f"starts anew: this home has no checkpoint at or shortly before version {made.step}"
-    members = "follow by themselves" if made.members_follow else "must agree with `p2prl recipe follow`"
+    members = "follow by themselves" if made.members_follow else f"must agree with `{FRIENDS_PROGRAM} recipe follow`"
     return (
         f"weights:    those of version {made.step}, bit for bit ({made.state_hash[:8]})\n"
         f"optimiser:  {optimiser}\n"

@@ -19,6 +19,7 @@ from p2prl.operations.members.signing import founder_key
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import friendly_name, is_peer_id
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.runtime.text import counted, quote, truncate
 from p2prl.telemetry.status import HelperRow, HelpersReport
 
@@ -45,14 +46,15 @@ def helpers(ctx: click.Context, name: str | None, as_json: bool) -> None:
     if not is_running:
         echo("The swarm's node does not answer here, so no offers are known.")
     elif not offers:
-        echo("No further volunteer offers to help. They can with: p2prl limits --helper yes")
+        echo(f"No further volunteer offers to help. They can with: {FRIENDS_PROGRAM} limits --helper yes")
     elif home.founder.exists():
         echo(
             f"{RISK}\nTo accept some: {home.command} swarm accept NAME...    Or all: {home.command} swarm accept --all"
         )
     else:
         command = (
-            f"p2prl swarm accept {shlex.join(offers)} --recipe {shlex.quote(recipe.name)} --key FILE --out helpers.txt"
+            f"{FRIENDS_PROGRAM} swarm accept {shlex.join(offers)} --recipe {shlex.quote(recipe.name)} "
+            "--key FILE --out helpers.txt"
         )
         echo(f"{RISK}\nThe founder accepts them all with this, on the computer that has the key:\n  {command}")
 

@@ -15,6 +15,7 @@ import click
 import msgspec
 
 from p2prl import config
+from p2prl.cli.advice import names_the_run
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm import friends
@@ -114,6 +115,7 @@ def create(
     founded = found_swarm(home, request, Terminal())
     new_recipe = founded.recipe
     name = new_recipe.name
+    names_the_run(ctx, None, name)
     _show_signed(founded.rosters, out)
     echo(
         f"Founded {name} (swarm {new_recipe.swarm_id.hex()[:8]}). It starts from the base model.\n"
@@ -354,7 +356,7 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
                 err=True,
             )
         return bytes.fromhex(step)
-    versions = read_versions(home)
+    versions = versions_of(home, recipe, "")
     if step.isdecimal() and int(step) == recipe.start.step:
         return ZERO_HASH
     if step.isdecimal() and int(step) < recipe.start.step:
@@ -362,7 +364,7 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
             f"version {step} is from before this recipe. Leave out --go-on-from, and then go back with: "
             f"{home.command} recipe continue --version {step}"
         )
-    if not step.isdecimal() or int(step) not in versions.ids or versions.recipe != recipe:
+    if not step.isdecimal() or int(step) not in versions.ids:
         raise ConfigError(
             f"there is no version {step[:80]!r} of {recipe.name} here: the newest is {versions.head.step}. On another "
             "machine than the node's, write a version's id, which the node prints: p2prl swarm roster --json"

@@ -19,6 +19,7 @@ from p2prl.recipe import Recipe
 from p2prl.runtime.clock import utc_date
 from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import FRIENDS_PROGRAM
 
 DAY_S = 86400
 DAYS = 90
@@ -42,7 +43,7 @@ def write_signed(out: Path, *texts: str) -> None:
         raise ConfigError(
             f"can't write {out}: {error.strerror}. Try another file: p2prl swarm roster --out FILE"
         ) from None
-    echo(f"Wrote {out}. On a node of the swarm: p2prl swarm roster {shlex.quote(out.name)}", err=True)
+    echo(f"Wrote {out}. On a node of the swarm: {FRIENDS_PROGRAM} swarm roster {shlex.quote(out.name)}", err=True)
 
 
 def find_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
@@ -60,7 +61,7 @@ def find_public_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
             f"{recipe.name} has no founder, so every member can change the model. "
             "To remove a member: p2prl swarm revoke NAME. "
             "To create a public swarm, which starts from the base model: "
-            f"p2prl swarm create {shlex.quote(recipe.name)}"
+            f"p2prl swarm create {recipe.run_id}"
         )
     return recipe, text
 

@@ -13,6 +13,7 @@ from p2prl.planning.footprint import DAY_S
 from p2prl.records import Count, Manifest, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
+from p2prl.runtime.program import FRIENDS_PROGRAM
 
 METHOD = "p2prl/parent_end"
 POLL_S = 5.0
@@ -103,7 +104,8 @@ class Losses:
             "versions_dropped",
             f"this recipe starts from version {start_step}, but {name} had reached version {ends[peer].step} of the "
             "previous one before it changed over. The versions in between are not part of the run",
-            "nothing, unless you want them: they are on that machine, where `p2prl weights` lists the previous recipe",
+            f"nothing, unless you want them: they are on that machine, where `{FRIENDS_PROGRAM} weights` lists the "
+            "previous recipe",
         )
 
     async def _ask_learners(self) -> None:

@@ -11,6 +11,7 @@ from p2prl.node.status.helper_rows import founder_key_here
 from p2prl.peers.cards import MAX_ADDRESSES, Cards, read_card, swarm_card
 from p2prl.peers.meeting import consent
 from p2prl.runtime import codec
+from p2prl.runtime.program import FRIENDS_PROGRAM
 
 CHECK_S = 20.0  # also before the first check, for the router to open a port
 NOTICE = "card_outdated"
@@ -58,7 +59,7 @@ def renew_card(context: NodeContext) -> bool:
         context.log.clear(NOTICE)
         return False
     if (founder := founder_key_here(context)) is None:
-        fix = "the swarm's founder must sign a new one: p2prl swarm card"
+        fix = f"the swarm's founder must sign a new one: {FRIENDS_PROGRAM} swarm card"
         context.log.notice(NOTICE, "the swarm's card names this node at an address that it no longer has", fix)
         return False
     made_at = max(int(context.unix()), listed.card.made_at + 1)

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import tomlkit
 
-from p2prl import recipe as recipes
 from p2prl.core.lineage import Lineage
 from p2prl.core.roster import Rosters
-from p2prl.core.runs import Run
+from p2prl.core.runs import Run, find_recipe
 from p2prl.errors import ConfigError
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.node import open_identity
@@ -51,7 +50,7 @@ class Founded:
 
 def found_swarm(home: Home, request: FoundingRequest, reporter: Reporter) -> Founded:
     """Write a copy of the recipe that names the founder's key, and sign the first roster. Raises ConfigError."""
-    origin, text = recipes.find(request.recipe, (home.recipes,))
+    origin, text = find_recipe(home, request.recipe)
     check_peers(request.learners)
     document = upgrade(home, Run(origin, text), reporter)
     share_columns(home, document, origin)

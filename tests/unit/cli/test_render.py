@@ -87,6 +87,8 @@ def test_long_lines_break_between_words_below_their_text() -> None:
     assert fold(" " * 99, 60) == ""
     command = f"bin/p2prl run 'p2prl://{'a' * 90}'"
     assert fold(command, 60) == command, "it can be copied"
+    advice = "Read some completions of that run with: bin/p2prl --home '/my home' answers --recipe first"
+    assert fold(advice, 60) == advice
 
 
 def test_messages_name_the_command_that_the_user_typed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -118,6 +120,8 @@ def test_a_newcomers_progress_fits_100_columns():
     ("written", "shown"),
     [
         ("see p2prl report.", "see {} report 'my run.toml'."),
+        ("see p2prl weights; p2prl weights gc", "see {0} weights --recipe 'my run.toml'; {0} weights gc"),
+        ("p2prl chat-bot", "p2prl chat-bot"),
         ("p2prl report 12ab", "{} report 12ab"),
         ("`p2prl export DIR` or `x --recipe y`", "`{} export --recipe 'my run.toml' DIR` or `x --recipe y`"),
         ("p2prl export DIR --recipe FILE", "{} export DIR --recipe FILE"),
@@ -130,6 +134,6 @@ def test_a_newcomers_progress_fits_100_columns():
 )
 def test_advice_names_the_program_the_home_and_the_run_once(monkeypatch, written, shown):
     monkeypatch.setenv("P2PRL_COMMAND", "/my code/bin/p2prl")
-    place = (("--home", "/my home"), "my run.toml")
-    expected = shown.format("'/my code/bin/p2prl' --home '/my home'")
+    place = (("--home", "/my p2prl data"), "my run.toml")
+    expected = shown.format("'/my code/bin/p2prl' --home '/my p2prl data'")
     assert as_typed(written, *place) == as_typed(expected, *place) == expected

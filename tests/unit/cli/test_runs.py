@@ -132,6 +132,22 @@ def test_a_command_for_one_run_advises_commands_for_that_run(home):
     assert f"`p2prl {shlex.join(home.options)} env list`" in p2prl(home, "env", "show", "gym:nothing").stderr
 
 
+def test_the_commands_that_such_advice_names_take_any_run(home):
+    assert json.loads(p2prl(home, "weights", "--recipe", "calm", "list", "--json").stdout)["head"].split(".")[1] == "3"
+    assert "leave out --recipe" in p2prl(home, "weights", "--recipe", "calm", "gc").stderr
+    create = p2prl(home, "swarm", "card", "--recipe", "calm").stderr.rpartition("base model: p2prl ")[2]
+    founded = CliRunner().invoke(group, [*shlex.split(create), "--name", "open"])
+    assert "swarm roster --recipe open --add PEER" in founded.stdout, founded.output
+
+
+def test_a_users_text_that_looks_like_a_command_stays_as_it_is(home):
+    assert (
+        p2prl(home, "recipe", "new", "own", "--from", "calm", "--system", "Say p2prl status", "--no-try").exit_code == 0
+    )
+    shown = p2prl(home, "recipe", "show", "own.toml").stdout
+    assert '"Say p2prl status"' in shown and str(home.state.parent) not in shown
+
+
 def test_a_file_of_no_known_run_says_which_one_it_continues(home):
     said = p2prl(home, "recipe", "continue", write("third", "1e-3")).stderr
     assert "latest, hasty" in said and "--from" in said
