@@ -40,7 +40,7 @@ def assert_joins(node, founder, file):
 
 def assert_refused(node, file):
     assert node.process.wait(DEADLINE_S) == 2, node.log
-    assert "p2prl run 'INVITE'" in node.log and not owner_at(node, file)
+    assert f"--home {node.home} run 'INVITE'" in node.log and not owner_at(node, file)
 
 
 def test_a_file_with_a_key_admits_until_the_first_removal_and_the_status_never_does(make_node, tmp_path):

@@ -67,7 +67,7 @@ def test_a_friend_generates_for_a_founders_reward_without_running_it(make_node, 
     )
     p2prl(founder.home, "recipe", "new", "sums", *data, "--set", "eval.every=2", "--set", "eval.prompts=8")
     path = str(tmp_path / "sums.toml")
-    assert recipes.find(path)[0].needs == "0.9.0"
+    assert recipes.find(path)[0].needs == "0.10.0"
     assert "--trust-code" in p2prl(founder.home, "eval", "sums.toml", code=2)
 
     founder.start("--trust-code", "--role", "learner", recipe=path)  # so every trained group is the friend's

@@ -88,6 +88,7 @@ SCENARIOS |= {
     "rollback": replace(
         _LONG,
         num_nodes=2,
+        learning=replace(_LONG.learning, surplus=1),
         pace=replace(_LONG.pace, memory_states=0),
         events=(Rest(40.0, 1, 1.0),),
         last_rollback=_ROLLBACK,

@@ -127,13 +127,15 @@ def set_images(home: Home, document: TOMLDocument, user_keys: Collection[str], *
     recipe = recipe_of(document, "the new recipe")
     model = recipe.model
     values: Any = document
+    given = {key: reduce(getitem, key.split("."), values) for key in user_keys if key.startswith("model.images.")}
     if not recipe.image_files:
+        if given:
+            raise ConfigError(f"{next(iter(given))} would have no effect, since the data has no images. Leave it out")
         values["model"].pop("images", None)
         return
     if recipe.tools.agent:
         raise ConfigError("an agent writes its own prompts, which can't have images. Leave out --agent, or the images")
     set_needs(document, FIRST_WITH_IMAGES)
-    given = {key: reduce(getitem, key.split("."), values) for key in user_keys if key.startswith("model.images.")}
     if model.images.image_processor and not is_new_model and not given:
         return
     folder = None if model.source.startswith("builtin:") else model_folder(model.source, home.models)

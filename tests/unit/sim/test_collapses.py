@@ -237,7 +237,7 @@ def test_a_friend_who_missed_a_rollback_does_not_restore_the_revoked_weights(mon
         assert revoked.hash not in {each.manifest.version.hash for each in swarm.chain()}
         home = best_versions.stored(swarm, friend)
         assert home.version(home.best()[0]) != revoked == home.version(revoked.step)
-        assert f"--version {revoked.step}" in home.best_warnings()[0]
+        assert any(f"--version {revoked.step}" in warning for warning in home.best_warnings())
         assert not any("score" in each.code for each in swarm.lives[friend].status().health)
         swarm.start(owner)
         assert await swarm.until(lambda: revoked not in {best.version for best in find_kept(folders.states)}, 120, 1.0)

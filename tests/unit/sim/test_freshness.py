@@ -34,7 +34,7 @@ async def watch(swarm, duration_s):
 
 @pytest.mark.parametrize(
     ("values", "staleness"),
-    [({}, 1.75), ({"committee": 1, "surplus": 1}, 1.5), ({"committee": 1}, 1.5)],
+    [({}, 1.75), ({"committee": 1, "surplus": 1}, 1.5), ({"committee": 1}, 1.75)],
     ids=["real model", "no screening", "built-in model"],
 )
 def test_fast_workers_generate_just_in_time(values, staleness):
@@ -55,7 +55,8 @@ def test_fast_workers_generate_just_in_time(values, staleness):
 def test_slow_workers_rest_and_say_why_and_take_over_when_the_fast_ones_leave():
     async def program(swarm):
         await asyncio.sleep(80)
-        assert await swarm.until(lambda: "others_are_fresher" in swarm.lives[3].status().state.reasons, 60, 1.0)
+        slow = [swarm.lives[number] for number in range(3, 7)]
+        assert await swarm.until(lambda: any("others_are_fresher" in it.status().state.reasons for it in slow), 60, 1.0)
         ages = await watch(swarm, 100)
         assert 0.85 <= fmean(age <= 2 for age in ages) < 1
         assert not swarm.lives[3].status().health

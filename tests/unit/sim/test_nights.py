@@ -124,7 +124,7 @@ def test_both_sides_of_a_split_name_the_command_that_settles_it(chosen):
         swarm.world.network.heal()
         assert await swarm.until(lambda: all(notices(swarm)), 90, 2.0)
         assert all(branches[0] <= chain_of(swarm, number) for number in (0, 1, 3))
-        own, other = re.findall(r"swarm roster --go-on-from (\w{64})", notices(swarm)[0])
+        own, other = re.findall(r"swarm roster --recipe \w+ --go-on-from (\w{64})", notices(swarm)[0])
         roll_back(swarm, named := bytes.fromhex(other if chosen else own))
         kept = swarm.recorder.ancestry(named).keys()
         assert len(branches[chosen] - kept) <= 3, "only versions that were made after the two sides met may be missing"

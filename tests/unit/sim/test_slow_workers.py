@@ -142,7 +142,7 @@ def test_equal_machines_at_20_and_400_ms_contribute_alike_unless_there_is_a_surp
         return swarm.trained_by(since)
 
     pace = Pace(step_s=0.25, generate_s=0.05, follow_s=0.02, load_s=0.01, group_s=group_s, speeds=(2.0, 1.0, 1.0))
-    learning = Learning(groups_per_step=4, max_in_flight=max_in_flight, surplus=surplus)
+    learning = Learning(groups_per_step=4, max_in_flight=max_in_flight, surplus=surplus, batch_growth=1)
     near = Conditions(latency_s=0.01, jitter_s=0.001)
     trained = play(Scenario(3, 1e3, 1, near, pace=pace, learning=learning, links={2: Link(0.19)}), program)
     print(trained)
