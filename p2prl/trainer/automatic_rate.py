@@ -12,6 +12,9 @@ from typing import NamedTuple
 from p2prl.recipe.sections import LearnerSection
 
 NOISE_SHARE = 1.6  # benchmarks/learning/step-size.md says how this was chosen.
+# As the labels that a model has found are solved, few groups stay mixed, while exploring still has to find the others. So the
+# signal of a step that explores grows by this multiple of its mean reward. Rare rewards, which need a low rate, gain little.
+EXPLORING_GAIN = 2.0
 FIRST_RATE = 2e-4  # A new adapter's first gradients are small, and suggest too much.
 MIN_RATE = 1e-9
 MEMORY_STEPS = 10

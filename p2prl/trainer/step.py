@@ -27,7 +27,7 @@ from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import FreshEss
 from p2prl.step_records import AUTOMATIC_RATE
-from p2prl.trainer.automatic_rate import AutomaticRate, Evidence, next_rate
+from p2prl.trainer.automatic_rate import EXPLORING_GAIN, AutomaticRate, Evidence, next_rate
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.logprobs import (
     TokenLogprobs,
@@ -188,18 +188,21 @@ def signal_of(batch: Batch, recipe: Recipe) -> float:
     """Return how hard the rewards pull at a batch's tokens, for an automatic rate. This needs no model, so no helper can lie.
 
     The summed loss is taken on-policy, and without the penalties and the exploring, which don't follow the advantages.
+    Exploring counts by the mean reward instead, which is 0 in a step that does not explore.
     """
     section = recipe.objective
     if not recipe.learner.has_automatic_rate or not batch.live.any():
         return 0.0
+    objective = recipe_objective(recipe)
+    factor = 1 + EXPLORING_GAIN * batch.pass_rate if objective.explores else 1.0
     logp = batch.behavior_logp.clone().requires_grad_()
     on_policy = replace(batch, pass_rate=0.0, prox_logp=logp.detach() if section.prox == "recompute" else None)
     unpenalised = section.model_copy(update={"kl_base": 0.0, "entropy_floor": 0.0})
     try:
-        loss, _ = _summed_loss(recipe_objective(recipe), unpenalised, on_policy.prepare(), logp)
+        loss, _ = _summed_loss(objective, unpenalised, on_policy.prepare(), logp)
     except BatchError:  # The step itself reports this.
         return 0.0
-    return torch.autograd.grad(loss, logp)[0].abs().sum().item() if loss.requires_grad else 0.0
+    return factor * torch.autograd.grad(loss, logp)[0].abs().sum().item() if loss.requires_grad else 0.0
 
 
 def _lacks_gradient(batch: Batch, recipe: Recipe) -> Tensor:

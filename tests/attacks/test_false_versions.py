@@ -14,8 +14,9 @@ from p2prl.errors import PeerError
 from p2prl.leadership.store import STALLED_S
 from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import PIECES, PieceHead, PieceRequest
-from tests.attacks.siege import Siege, besieged, trains_on
+from tests.attacks.siege import GROUPS_PER_STEP, Siege, besieged, trains_on
 from tests.sim.life import Life
+from tests.sim.scenarios import Learning
 
 
 def other_learner(siege: Siege) -> Life:
@@ -75,7 +76,7 @@ async def test_15_a_newcomer_that_meets_only_an_old_swarm_says_so(siege: Siege) 
     await siege.until(lambda: "no_learner" not in newcomer.context.log.notices, 20)
 
 
-@besieged()
+@besieged(learning=Learning(groups_per_step=GROUPS_PER_STEP, surplus=1))  # A search would make the steps uneven.
 @pytest.mark.slow
 async def test_28_forty_keys_that_flood_all_with_requests_slow_no_step(siege: Siege) -> None:
     async def steps(for_s: float) -> int:

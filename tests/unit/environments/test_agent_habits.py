@@ -237,7 +237,7 @@ async def test_a_requests_options_are_translated(tmp_path):
     recipe = advised(said) | {"model": {"template_options": {"enable_thinking": False}}}
     said, _ = await play(tmp_path, "with_options", row=row, recipe=recipe)
     assert "--template-option" not in said and "parallel" not in said
-    with pytest.raises(AgentRefused, match=r"output_type.*docs/tools\.md"):
+    with pytest.raises(AgentRefused, match=r"output_type.*docs/agents\.md"):
         await play(tmp_path, "with_options", row={"options": {"tool_choice": "required"}})
 
 

@@ -80,7 +80,11 @@ def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, re
     def failing(self, request):
         if request.step.parent.step >= 3:
             pairs = zip(request.step.group_ids, request.step.groups, strict=True)
-            bad.update([] if bad else [(name, group) for name, group in pairs if group.worker == worker[0] and group.has_advantage][:1])
+            bad.update(
+                []
+                if bad
+                else [(name, group) for name, group in pairs if group.worker == worker[0] and group.has_advantage][:1]
+            )
             if bad.keys() & set(request.step.group_ids):
                 raise MemoryError if reason == "learner_failed" else IndexError
         return train(self, request)

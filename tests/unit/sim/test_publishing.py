@@ -37,7 +37,8 @@ def test_the_time_to_publish_is_hidden_behind_the_next_step():
         await reach(swarm, 25)
         return swarm.chain()
 
-    chain = play(replace(SWARM, learning=replace(LEARNING, group_size=32)), program)  # No step waits for a search.
+    alike = replace(LEARNING, group_size=32, batch_growth=1)  # No step waits for a search, or has more groups.
+    chain = play(replace(SWARM, learning=alike), program)
     assert median(after.at - before.at for before, after in pairwise(chain[10:])) < 1.1 * PACE.step_s
     assert set(Counter(group.id for version in chain for group in version.groups).values()) == {1}
 

@@ -2,6 +2,7 @@
 
 import math
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -115,6 +116,16 @@ def test_every_objective_has_a_signal_only_where_rewards_differ(policy, name):
     step = make_step(policy, 8, 0)
     assert 0 < signal_of(collate(step, 16).batch, recipe) < math.inf
     assert signal_of(collate(with_rewards(step, lambda _: 1.0), 16).batch, recipe) == 0
+
+
+@pytest.mark.parametrize(("name", "factor"), [("gepo_explore", 2.5), ("gepo_token", 1.0)])
+def test_the_signal_of_a_step_that_explores_grows_with_its_mean_reward(policy, name, factor):
+    step = make_step(policy, 8, 0)
+    held_back, exploring = (
+        signal_of(collate(msgspec.structs.replace(step, mean_reward=mean), 16).batch, automatic({"name": name}))
+        for mean in (0.0, 0.75)
+    )
+    assert exploring == pytest.approx(factor * held_back) and held_back > 0
 
 
 def test_steps_that_only_explore_or_have_no_gradient_keep_the_rate(policy):
