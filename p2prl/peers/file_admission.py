@@ -17,6 +17,7 @@ from p2prl.peers.record_exchange import DIRECTORY
 from p2prl.recipe import Recipe
 from p2prl.records import MemberList
 from p2prl.runtime import codec
+from p2prl.runtime.program import FRIENDS_PROGRAM
 
 RETRY_S = 2.0
 MAX_ASKED = 8  # members behind one relay
@@ -58,8 +59,8 @@ def _refusal(applicant: Applicant) -> str:
     if applicant.secret:
         why = "this is not a copy of the file that its founder ran, or a removal has ended the file's key"
     return (
-        f"the swarm at that address refuses this node: {why}. Ask a member for the line that `p2prl invite` prints, "
-        "and start with: "
+        f"the swarm at that address refuses this node: {why}. "
+        f"Ask a member for the line that `{FRIENDS_PROGRAM} invite` prints, and start with: "
         f"p2prl run 'INVITE'. {TO_FOUND}"
     )
 

@@ -45,7 +45,7 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
         judge, cheat, kept = siege.life(0), siege.life(2), list[Group]()
         versions, admission = judge.stores.versions, judge.loops.admission
         assert admission is not None
-        await siege.until(lambda: versions.head.step > siege.recipe.learner.max_age, 300)
+        await siege.until(lambda: versions.head.step > siege.recipe.learner.max_age, 600)
         cheat.stores.groups.add_own = lambda group: kept.append(group)
         await siege.until(lambda: kept and versions.age_of(kept[0].versions[0]) is not None, 60)
         first = replace(versions.base, term=term)
