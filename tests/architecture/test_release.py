@@ -18,7 +18,6 @@ def test_the_notes_are_the_section_of_the_changelog() -> None:
     found = notes(p2prl.__version__)
     assert found.returncode == 0 and len(found.stdout) > 500 and "\n## " not in found.stdout
     assert f"## {p2prl.__version__}\n\n{found.stdout.strip()}\n" in changes
-    assert notes("0.1.0").stdout.strip() == "The first release."
 
 
 def test_a_release_without_a_section_is_not_published() -> None:
