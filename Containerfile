@@ -3,7 +3,7 @@
 #   docker build -f Containerfile -t p2prl:cuda --build-arg VARIANT=cuda .
 ARG VARIANT=cpu
 
-FROM docker.io/library/python:3.13-slim-trixie AS cpu
+FROM docker.io/library/python:3.14-slim-trixie AS cpu
 # Debian keeps only the newest version of a package, so none is pinned.
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends bubblewrap tini && rm -rf /var/lib/apt/lists/*
@@ -19,7 +19,7 @@ ENV EXTRAS=tasks,vllm,4bit NVIDIA_DRIVER_CAPABILITIES=compute,utility
 FROM ${VARIANT}
 ARG MORE_EXTRAS=""
 WORKDIR /opt/p2prl
-COPY pyproject.toml README.md LICENSE ./
+COPY .python-version pyproject.toml README.md LICENSE ./
 COPY bin/setup-venv bin/
 COPY configs configs
 COPY p2prl p2prl

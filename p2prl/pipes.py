@@ -17,13 +17,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 from p2prl.errors import P2prlError
 
-T = TypeVar("T")
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 MAX_FRAME_BYTES = 256 * 2**20
 ORPHAN_S = 12.0  # longer than a daemon waits before it kills a child that does not end
@@ -76,7 +75,7 @@ def _set_death_signal(number: int) -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, number)
 
 
-class BlockingPipe(Generic[T]):
+class BlockingPipe[T]:
     """A child's end. `kind` is the type, or tagged union, that arrives."""
 
     def __init__(self, sock: socket.socket, kind: Any) -> None:
@@ -85,7 +84,7 @@ class BlockingPipe(Generic[T]):
         self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(kind)
 
     @classmethod
-    def inherited(cls, fd: int, kind: Any) -> "BlockingPipe[T]":
+    def inherited(cls, fd: int, kind: Any) -> BlockingPipe[T]:
         """Open a child's end. The child gets SIGCONT when its daemon dies, in case `node/throttle.py` had suspended it."""
         _set_death_signal(signal.SIGCONT)
         return cls(socket.socket(fileno=fd), kind)
@@ -121,7 +120,7 @@ class BlockingPipe(Generic[T]):
         return bytes(parts)
 
 
-class AsyncPipe(Generic[T]):
+class AsyncPipe[T]:
     """The daemon's end, on its event loop."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, kind: Any) -> None:
@@ -130,7 +129,7 @@ class AsyncPipe(Generic[T]):
         self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(kind)
 
     @classmethod
-    async def open(cls, sock: socket.socket, kind: Any) -> "AsyncPipe[T]":
+    async def open(cls, sock: socket.socket, kind: Any) -> AsyncPipe[T]:
         reader, writer = await asyncio.open_connection(sock=sock)
         return cls(reader, writer, kind)
 
@@ -145,7 +144,7 @@ class AsyncPipe(Generic[T]):
         try:
             (length,) = _HEADER.unpack(await self._reader.readexactly(_HEADER.size))
             return self._decoder.decode(await self._reader.readexactly(_checked_length(length)))
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             raise PipeClosed("ended") from None
         except msgspec.DecodeError as error:
             raise PipeClosed(f"sent an invalid reply: {error}") from None

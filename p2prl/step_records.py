@@ -72,7 +72,7 @@ class RewardLevels(msgspec.Struct, frozen=True):
     comparing: frozenset[str] = frozenset()
 
     @classmethod
-    def of(cls, metrics: Mapping[str, float], functions: Sequence[str], assumed: Iterable[str] = ()) -> "RewardLevels":
+    def of(cls, metrics: Mapping[str, float], functions: Sequence[str], assumed: Iterable[str] = ()) -> RewardLevels:
         """Versions that were stored before 0.9.0 state nothing, and the `assumed` functions then count as absolute."""
         if ABSOLUTE_FUNCTIONS not in metrics:
             return cls(absolute=frozenset(assumed))
@@ -93,7 +93,7 @@ class Recoveries(msgspec.Struct, frozen=True):
     num_futile: int = 0  # The recoveries since the best score last rose.
 
     @classmethod
-    def of(cls, metrics: Mapping[str, float], step: int, inherited: int = 0) -> "Recoveries":
+    def of(cls, metrics: Mapping[str, float], step: int, inherited: int = 0) -> Recoveries:
         """Read the metrics of the version at `step`, which any peer may have made."""
         count, last_step, score, num_futile = (metrics.get(name, 0.0) for name in RECOVERY_METRICS)
         if not (inherited <= count <= 2**40 and 0 <= last_step <= step and 0 <= num_futile <= count):
@@ -113,7 +113,7 @@ class Recoveries(msgspec.Struct, frozen=True):
         """Whether weights with this score may be restored."""
         return self.num_futile < MAX_FUTILE_RECOVERIES or score > self.score
 
-    def after_restoring(self, step: int, score: float) -> "Recoveries":
+    def after_restoring(self, step: int, score: float) -> Recoveries:
         num_futile = 1 if score > self.score else self.num_futile + 1
         return Recoveries(count=self.count + 1, last_step=step, score=score, num_futile=num_futile)
 

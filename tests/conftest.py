@@ -21,7 +21,7 @@ import pytest
 
 from p2prl.runtime import confine
 from p2prl.runtime.fork_server import ForkServer
-from tests import openenv_package, pythons
+from tests import openenv_package
 
 # Examples are the same in each run, and on a busy machine any of them may be slow.
 hypothesis.settings.register_profile(
@@ -58,9 +58,6 @@ def lack(needed: tuple[str, ...]) -> str:
         elif name in MODULES:
             if importlib.util.find_spec(name) is None:
                 return f"needs {name}: {MODULES[name]}"
-        elif name.startswith("python"):
-            if pythons.find(name.removeprefix("python")) is None:
-                return f"needs {name} on PATH"
         elif name == "openenv":
             if not openenv_package.is_installed():
                 return "needs openenv: .venv/bin/python -m tests.openenv_package"

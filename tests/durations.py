@@ -58,7 +58,7 @@ def store(root: Path) -> None:
 def read(root: Path, file: Path = FILE) -> dict[str, float]:
     try:
         return json.loads((root / file).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

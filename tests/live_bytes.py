@@ -22,7 +22,7 @@ class LiveBytes(TorchDispatchMode):
         self._held: dict[int, int] = {}
         self.now = self.peak = 0
 
-    def __enter__(self) -> "LiveBytes":
+    def __enter__(self) -> LiveBytes:
         resize = torch.UntypedStorage.resize_
 
         def resized(storage: torch.UntypedStorage, size: int) -> None:

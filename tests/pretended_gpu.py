@@ -62,7 +62,7 @@ def install() -> None:
 class Generator(PlainGenerator):
     """Draws the same numbers on both devices."""
 
-    def __new__(cls, device: torch.device | str = "cpu") -> "Generator":
+    def __new__(cls, device: torch.device | str = "cpu") -> Generator:
         made = super().__new__(cls, "cpu")
         if torch.device(device).type == NAME:
             _gpu_generators.add(made._cdata)
@@ -78,7 +78,7 @@ class GpuTensor(Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl  # pyright: ignore[reportAssignmentType]
 
     @staticmethod
-    def __new__(cls, held: Tensor) -> "GpuTensor":
+    def __new__(cls, held: Tensor) -> GpuTensor:
         layout = {"strides": held.stride(), "storage_offset": held.storage_offset(), "dtype": held.dtype}
         made = Tensor._make_wrapper_subclass(cls, held.shape, device=torch.device(NAME, 0), **layout)
         made.held = held

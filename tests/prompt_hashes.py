@@ -2,10 +2,7 @@
 
     PYTHONHASHSEED=0 python -m tests.prompt_hashes > tests/vectors/prompts.json
 
-They cover two training prompts and a held-out one of every data set, with an answer's reward. Only reasoning-gym is
-needed, so any Python can compare:
-
-    PYTHONHASHSEED=0 PYTHONPATH=. python3.13 -m tests.prompt_hashes | diff - tests/vectors/prompts.json
+They cover two training prompts and a held-out one of every data set, with an answer's reward.
 """
 
 import json

@@ -17,7 +17,10 @@ jobs:
       - id: python
         uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # With it, .ci/run installs Kubo for the tests of meeting through IPFS.
       - uses: mamba-org/setup-micromamba@v3
         with:

@@ -14,7 +14,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: bin/bench faults --mutants
       - run: |
           first=$((GITHUB_RUN_NUMBER * 100000))

@@ -18,7 +18,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: bin/setup-venv tasks,dev
       - run: bin/test-libraries ${{ matrix.age }}
         env:

@@ -15,7 +15,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: pip wheel --no-deps --wheel-dir dist .
       - run: ls "dist/p2prl-${GITHUB_REF_NAME#v}-py3-none-any.whl"  # fails where the tag is not the version in p2prl/__init__.py
       - run: |

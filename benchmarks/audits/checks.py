@@ -14,7 +14,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 
@@ -38,7 +37,6 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trust.audits import AUDIT_ONE_GROUP_IN, AUDIT_ONE_STEP_IN
 from tests import factories
 
-T = TypeVar("T")
 WORK = ("load", "draw", "sign", "train", "publish")
 
 
@@ -59,7 +57,7 @@ class Round:
         self.rules = admission.rules_of(self.recipe, tokenizer.hash, tuple(tokenizer.stop_ids), self.num_prompts)
         self.seconds = defaultdict[str, list[float]](list)
 
-    def timed(self, name: str, work: Callable[[], T]) -> T:
+    def timed[T](self, name: str, work: Callable[[], T]) -> T:
         began = time.process_time()
         done = work()
         self.seconds[name].append(time.process_time() - began)

@@ -11,14 +11,13 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from benchmarks.harness.processes import PLAN
 
 INTERRUPTED = 130
-Plan = TypeVar("Plan")
 
 
 def run(measure: Callable[[Path], Awaitable[Any]]) -> int:
@@ -52,7 +51,7 @@ async def serve_until_end(ready: object) -> None:
     await asyncio.Event().wait()
 
 
-def read_plan(folder: Path, kind: type[Plan]) -> Plan:
+def read_plan[Plan](folder: Path, kind: type[Plan]) -> Plan:
     return msgspec.json.decode((folder / PLAN).read_bytes(), type=kind)
 
 

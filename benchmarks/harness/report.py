@@ -12,7 +12,7 @@ import platform
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -20,7 +20,6 @@ import msgspec
 from p2prl.runtime.paths import Home
 
 SCHEMA = 1
-T = TypeVar("T")
 Say = Callable[[str], None]
 
 
@@ -43,7 +42,7 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def of(
         cls, samples: Sequence[float], *, share: float = 0.5, details: dict[str, float] | None = None, **rest: Any
-    ) -> "Figure":
+    ) -> Figure:
         """The median of samples, or another quantile, with their spread among the details."""
         details = spread(samples) | (details or {})
         return cls(value=quantile(samples, share), num_samples=len(samples), details=details, **rest)
@@ -121,7 +120,7 @@ def benchmark(measure: Callable[..., None]) -> click.Command:
     return click.command()(command)
 
 
-def read_lines(path: Path, kind: type[T]) -> list[T]:
+def read_lines[T](path: Path, kind: type[T]) -> list[T]:
     """Return the runs in a file of JSON lines; none if there is no such file."""
     return msgspec.json.Decoder(kind).decode_lines(path.read_bytes()) if path.exists() else []
 

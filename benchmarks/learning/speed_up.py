@@ -47,7 +47,7 @@ class Arm(NamedTuple):
     helpers: int = -1
 
     @classmethod
-    def parse(cls, text: str) -> "Arm":
+    def parse(cls, text: str) -> Arm:
         """Read MACHINES:KEY=VALUE:..., where the keys are the recipe's, or OWN_KEYS."""
         machines, *changes = text.split(":")
         if machines not in (ALONE, TRL) and not (machines.isdecimal() and int(machines)):
@@ -62,7 +62,7 @@ class Arm(NamedTuple):
             raise ConfigError(f"in {text!r}, {', '.join(OWN_KEYS)} must be numbers") from None
 
     @classmethod
-    def of(cls, run: Run) -> "Arm":
+    def of(cls, run: Run) -> Arm:
         return cls(run.machines, tuple(sorted(run.changes)), *(getattr(run, key) for key in OWN_KEYS))
 
     @property

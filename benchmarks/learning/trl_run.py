@@ -2,7 +2,7 @@
 
 In: a seed, a rate and how it falls. Out: a line of JSON, as `bin/bench staleness` has it for a run at age 0.
 
-TRL is no dependency of p2prl. Run this with a Python that has p2prl's own packages and trl==1.21.0:
+TRL is no dependency of p2prl. Run this with a Python that has p2prl's own packages and trl==1.21.1:
 
     python -m benchmarks.learning.trl_run --seed 0 --schedule linear >> trl.jsonl
 """

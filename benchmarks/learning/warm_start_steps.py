@@ -51,7 +51,7 @@ class WarmStart(msgspec.Struct, frozen=True):
     measure_each: int = 10
 
 
-def sampled_reward(model: "LlamaForCausalLM", task: Task, first: int, num_prompts: int, seed: int) -> float:
+def sampled_reward(model: LlamaForCausalLM, task: Task, first: int, num_prompts: int, seed: int) -> float:
     """Mean reward of one answer a prompt at temperature 1, prompts `first`, `first + 1`, ..."""
     tokenizer = CharTokenizer()
     generator = torch.Generator().manual_seed(seed)
@@ -66,7 +66,7 @@ def sampled_reward(model: "LlamaForCausalLM", task: Task, first: int, num_prompt
 
 
 @torch.no_grad()
-def _sample(model: "LlamaForCausalLM", ids: torch.Tensor, longest: int, generator: torch.Generator) -> list[list[int]]:
+def _sample(model: LlamaForCausalLM, ids: torch.Tensor, longest: int, generator: torch.Generator) -> list[list[int]]:
     ended = torch.zeros(len(ids), dtype=torch.bool)
     start = ids.shape[1]
     for _ in range(longest):  # prompts are a few tokens long: without a cache it is as fast
@@ -78,7 +78,7 @@ def _sample(model: "LlamaForCausalLM", ids: torch.Tensor, longest: int, generato
     return ids[:, start:].tolist()
 
 
-def rounded(model: "LlamaForCausalLM") -> "LlamaForCausalLM":
+def rounded(model: LlamaForCausalLM) -> LlamaForCausalLM:
     """Return a copy with bf16-rounded weights that still computes in float32, as samplers do."""
     result = copy.deepcopy(model)
     with torch.no_grad():
@@ -87,7 +87,7 @@ def rounded(model: "LlamaForCausalLM") -> "LlamaForCausalLM":
     return result
 
 
-def _loss(model: "LlamaForCausalLM", task: Task, indices: range, label_smoothing: float) -> torch.Tensor:
+def _loss(model: LlamaForCausalLM, task: Task, indices: range, label_smoothing: float) -> torch.Tensor:
     tokenizer = CharTokenizer()
     prompts = [tokenizer.encode_prompt(task.prompt(index)) for index in indices]
     answers = [[*tokenizer.encode_prompt(task.answer(index)), END_ID] for index in indices]
@@ -102,7 +102,7 @@ def _loss(model: "LlamaForCausalLM", task: Task, indices: range, label_smoothing
     )
 
 
-def make_warm_start(task: Task, plan: WarmStart, progress: Callable[[str], None]) -> "LlamaForCausalLM":
+def make_warm_start(task: Task, plan: WarmStart, progress: Callable[[str], None]) -> LlamaForCausalLM:
     """Train until the measured reward is within `tolerance` of the target."""
     torch.manual_seed(plan.seed)
     model = make_builtin()

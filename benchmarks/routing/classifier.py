@@ -19,7 +19,7 @@ class _Product(torch.autograd.Function):
     """Multiplies by a frozen matrix that is packed for both directions."""
 
     @staticmethod
-    def forward(ctx: Any, value: Tensor, layer: "Frozen") -> Tensor:
+    def forward(ctx: Any, value: Tensor, layer: Frozen) -> Tensor:
         ctx.layer = layer
         return FLOAT32.multiply(value.to(layer.packed.dtype), layer.packed).float()
 

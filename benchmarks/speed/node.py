@@ -128,7 +128,7 @@ def read_status(home: Path) -> Status | None:
     """The daemon's status; None while it does not answer yet."""
     try:
         return Daemon.find(Home.locate(home)).read("/api/v1/status", Status)
-    except (P2prlError, OSError):
+    except P2prlError, OSError:
         return None
 
 

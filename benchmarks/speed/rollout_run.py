@@ -158,7 +158,7 @@ class Bench:
             nonlocal num_tokens, busy_s
             for prompts, seed in waiting:
                 drawn = await self._draw(prompts, seed, self._sampling)
-                items = tuple(map(scoring_item, prompts, drawn.completions))
+                items = tuple(map(scoring_item, prompts, drawn.completions, strict=True))
                 busy_s += drawn.wall_s
                 num_tokens += sum(len(answer) for item in items for answer in item.completions)
 

@@ -157,7 +157,7 @@ class PeakMemory:
         try:
             lines = Path("/proc/self/status").read_text().splitlines()
             return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:"))
-        except (OSError, StopIteration):
+        except OSError, StopIteration:
             return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 

@@ -93,7 +93,7 @@ def _measure(recipe: Recipe, cache: Path, num_answers: int, weights: Path) -> It
             yield Scored(age, ratios.double().round(decimals=4).tolist())
 
 
-def _write(recipe: Recipe, cache: Path, num_answers: int) -> "Rows":
+def _write(recipe: Recipe, cache: Path, num_answers: int) -> Rows:
     import torch
 
     from p2prl.models.load import load_module, load_tokenizer

@@ -96,7 +96,7 @@ def replay(
 class Archive:
     """The steps of a home's archive, read again for each objective: they may not fit into memory."""
 
-    def __init__(self, versions: "StoredVersions", limit: int | None) -> None:
+    def __init__(self, versions: StoredVersions, limit: int | None) -> None:
         self._versions, self._limit = versions, limit
         self.made = [(version, step.parent) for version, step in self.read()]
         if not self.made:
@@ -104,7 +104,7 @@ class Archive:
 
             raise ConfigError(no_archive(versions))
 
-    def read(self) -> Iterator[tuple["Version", "StepInput"]]:
+    def read(self) -> Iterator[tuple[Version, StepInput]]:
         from p2prl.learner.archive import read_steps
 
         chain = {manifest.version.step: manifest.version for manifest in self._versions.chain}
@@ -112,7 +112,7 @@ class Archive:
 
 
 def _run(
-    name: str, recipe: "Recipe", versions: "StoredVersions", archive: Archive, settings: Settings, say: Say
+    name: str, recipe: Recipe, versions: StoredVersions, archive: Archive, settings: Settings, say: Say
 ) -> tuple[Run, Trace]:
     """Train one policy on all steps."""
     import torch

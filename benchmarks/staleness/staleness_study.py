@@ -224,7 +224,7 @@ def load(spec: RunSpec, folder: Path) -> Saved | None:
     """The finished run of exactly this spec; None for a damaged or older file."""
     try:
         saved = msgspec.json.decode(_file(spec, folder).read_bytes(), type=Saved)
-    except (FileNotFoundError, msgspec.MsgspecError):
+    except FileNotFoundError, msgspec.MsgspecError:
         return None
     return saved if saved.key == spec.key() else None
 

@@ -11,7 +11,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import psutil
@@ -23,7 +23,6 @@ TIMEOUT_S = 10.0
 STREAM_TIMEOUT_S = 45.0  # three missed pings
 MAX_REPLY_BYTES = 32 * 2**20
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
-Decoded = TypeVar("Decoded")
 
 
 class NodeFile(msgspec.Struct, frozen=True):
@@ -42,7 +41,7 @@ class Daemon:
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
     @classmethod
-    def find(cls, home: Home) -> "Daemon":
+    def find(cls, home: Home) -> Daemon:
         """Return the running daemon. Raises NoDaemon, or Refused when its token can't be read."""
         file = home.node_file
         try:
@@ -71,7 +70,7 @@ class Daemon:
     def post(self, path: str, body: dict[str, Any] | None = None) -> bytes:
         return self._request("POST", path, {}, json.dumps(body or {}).encode())
 
-    def read(self, path: str, kind: type[Decoded], **query: object) -> Decoded:
+    def read[Decoded](self, path: str, kind: type[Decoded], **query: object) -> Decoded:
         return decode(self.get(path, **query), kind)
 
     def events(self, types: str) -> Iterator[tuple[str, bytes]]:
@@ -90,7 +89,7 @@ class Daemon:
                         yield kind, data
                         kind = ""
                         data = b""
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return
 
     def _request(self, method: str, path: str, query: dict[str, object], body: bytes | None) -> bytes:
@@ -100,7 +99,7 @@ class Daemon:
                 if reply.length:  # with a limit, `read` takes a closed connection for the end
                     raise http.client.IncompleteRead(data)
                 return data
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 raise P2prlError("the node ended its reply too early; it may be stopping. See: p2prl logs") from None
 
     def _open(
@@ -157,13 +156,13 @@ def is_running(pid: int) -> bool:
         os.kill(pid, 0)
         # A node that crashed stays a zombie until the script that started it asks for its exit code.
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except (ProcessLookupError, psutil.NoSuchProcess):
+    except ProcessLookupError, psutil.NoSuchProcess:
         return False
-    except (PermissionError, psutil.AccessDenied):
+    except PermissionError, psutil.AccessDenied:
         return True
 
 
-def decode(reply: bytes, kind: type[Decoded]) -> Decoded:
+def decode[Decoded](reply: bytes, kind: type[Decoded]) -> Decoded:
     try:
         return msgspec.json.decode(reply, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -176,7 +175,7 @@ def _refusal(status: int, body: bytes) -> P2prlError:
     try:
         error = msgspec.json.decode(body, type=dict[str, dict[str, str]])["error"]
         text = error["message"] + (f". {error['hint']}" if error.get("hint") else "")
-    except (msgspec.DecodeError, KeyError):
+    except msgspec.DecodeError, KeyError:
         text = f"HTTP status {status}"
     if status == 422:
         return ConfigError(text)

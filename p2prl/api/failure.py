@@ -42,6 +42,6 @@ def read_failure(path: Path, otherwise: str) -> P2prlError:
     """Return the recorded error, or one with the message `otherwise` if the process died without recording any."""
     try:
         failure = msgspec.json.decode(path.read_bytes(), type=Failure)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return P2prlError(otherwise)
     return failure.error()

@@ -156,7 +156,7 @@ class Node:
         self,
         version: int | None = None,
         *,
-        against: "int | str | PathLike[str] | Node | None" = None,
+        against: int | str | PathLike[str] | Node | None = None,
         greedy: bool = False,
         samples: int = 1,
         limit: int | None = None,

@@ -14,7 +14,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2prl.api.failure import read_failure, recorded_failure
 from p2prl.errors import P2prlError
@@ -23,16 +23,15 @@ from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape
 
-Request = TypeVar("Request")
-Result = TypeVar("Result")
-
 
 class StderrReporter(Reporter):
     def note(self, text: str) -> None:
         print(escape(text), file=sys.stderr, flush=True)
 
 
-def call(operation: Callable[[Home, Request, Reporter], Result], home: Home, request: Request) -> Result:
+def call[Request, Result](
+    operation: Callable[[Home, Request, Reporter], Result], home: Home, request: Request
+) -> Result:
     """Return the operation's result, or raise its error. Its messages go to our stderr, which in a notebook is the cell."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -81,7 +80,7 @@ def main(folder: Path) -> int:
     try:
         with recorded_failure(folder / "failure"):
             (folder / "result").write_bytes(pickle.dumps(operation(home, request, StderrReporter())))
-    except (P2prlError, KeyboardInterrupt):
+    except P2prlError, KeyboardInterrupt:
         return 1
     return 0
 

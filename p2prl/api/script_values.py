@@ -82,7 +82,7 @@ def _reduced(value: Any) -> Form | None:
     """Spell out what pickle would do."""
     try:
         worker, arguments, state, items, pairs = (*value.__reduce_ex__(2), None, None, None)[:5]
-    except (TypeError, ValueError, AttributeError, RuntimeError):
+    except TypeError, ValueError, AttributeError, RuntimeError:
         return None
     items = list(items or ())
     pairs = dict(pairs or ())
@@ -117,7 +117,7 @@ def is_only_attributes(value: Any) -> bool:
     try:
         _, arguments, state, *items = value.__reduce_ex__(2)
         return arguments in ((), (type(value),)) and (state or {}).keys() == vars(value).keys() and not any(items)
-    except (TypeError, ValueError, AttributeError, RuntimeError):
+    except TypeError, ValueError, AttributeError, RuntimeError:
         return False
 
 

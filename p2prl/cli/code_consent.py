@@ -25,7 +25,7 @@ consent_option = click.option(
 )
 
 
-def ask_consent(home: "Home", recipe: "Recipe", settings: "NodeConfig", patience_s: float | None = None) -> bool | None:
+def ask_consent(home: Home, recipe: Recipe, settings: NodeConfig, patience_s: float | None = None) -> bool | None:
     """Prompt for consent. Returns None on a timeout, if the file isn't available to review, or if it lacks packages."""
     from p2prl.founder_code import consent
     from p2prl.node.node import fetch_data
@@ -48,7 +48,7 @@ def ask_consent(home: "Home", recipe: "Recipe", settings: "NodeConfig", patience
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
-def question(recipe: "Recipe", bundle: "Bundle", folder: Path, settings: "NodeConfig") -> str:
+def question(recipe: Recipe, bundle: Bundle, folder: Path, settings: NodeConfig) -> str:
     from p2prl.runtime import confine
 
     network = "with the network, as your settings allow" if settings.reward.network else "without the network"

@@ -158,7 +158,7 @@ class LazyGroup(click.Group):
             with explained_file_errors():
                 code = super().main(args, prog_name or program(), **extra)
             sys.exit(code if isinstance(code, int) else 0)
-        except (click.Abort, KeyboardInterrupt):
+        except click.Abort, KeyboardInterrupt:
             sys.exit(INTERRUPTED)
         except click.ClickException as error:
             self._explained(error).show()

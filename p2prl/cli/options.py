@@ -40,7 +40,7 @@ def home_of(ctx: click.Context) -> Home:
     return Home.locate(invocation(ctx).home)
 
 
-def choose_recipe(home: Home, name: str) -> "tuple[Recipe, str]":
+def choose_recipe(home: Home, name: str) -> tuple[Recipe, str]:
     """Return the recipe `name`, else that of the run `name`, or the last one, with its text."""
     from p2prl import recipe as recipes
     from p2prl.core.runs import find_recipe

@@ -42,6 +42,6 @@ class Terminal(Reporter):
 
         return is_interactive() and click.confirm(question, default=False, err=True)
 
-    def ask_consent(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
+    def ask_consent(self, home: Home, recipe: Recipe, settings: NodeConfig) -> bool | None:
         is_attended = sys.stdin.isatty() and sys.stderr.isatty()
         return ask_consent(home, recipe, settings, self._patience_s) if is_attended else None

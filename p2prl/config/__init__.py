@@ -256,5 +256,5 @@ def _value(text: str) -> Any:
     """Read the text as TOML where it is TOML (numbers, true, lists); else return it as it is."""
     try:
         return tomllib.loads(f"v = {text}")["v"]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text

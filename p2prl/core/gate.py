@@ -185,7 +185,7 @@ class Gate:
 
     async def stream(
         self, peer: str, method: str, body: bytes, *, item_timeout_s: float = 10.0, max_bytes: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         may_repeat = self._is_member(peer)
         while True:
             await self._introduce(peer, method, item_timeout_s)
@@ -217,7 +217,7 @@ class Gate:
             return b""
         try:
             return self._cipher().decrypt(data, [name.encode(), publisher.encode()])
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return b""
 
     async def publish(self, topic: str, data: bytes) -> None:

@@ -266,7 +266,7 @@ class Lineage:
         """Return the recipe, with its text, whose swarm id is stored in the file `name`."""
         try:
             swarm = bytes.fromhex((self._folder / name).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         self.reload()
         return self.recipe_of(swarm)

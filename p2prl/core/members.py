@@ -13,7 +13,6 @@ import contextlib
 import secrets
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -27,7 +26,6 @@ from p2prl.runtime.identity import Identity, friendly_name, unique_name
 from p2prl.runtime.paths import Home, replace_file
 
 MAX_PEERS = 4096
-T = TypeVar("T")
 
 
 class Ticket(msgspec.Struct, frozen=True):
@@ -283,8 +281,8 @@ class Members(Admission):
         self._is_saved = True
 
 
-def _read(path: Path, kind: type[T]) -> T | None:
+def _read[T](path: Path, kind: type[T]) -> T | None:
     try:
         return msgspec.msgpack.decode(path.read_bytes(), type=kind)
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         return None

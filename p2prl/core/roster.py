@@ -226,7 +226,7 @@ class Rosters:
                 self._members.refresh()
         try:
             outcome = self.take(self._path.read_bytes(), is_from_file=True)
-        except (OSError, PeerError):
+        except OSError, PeerError:
             outcome = None
         if self.signed and (outcome not in (RosterOutcome.KNOWN, RosterOutcome.NEW) or len(self._twins) > 1):
             replace_file(self._path, self.signed)

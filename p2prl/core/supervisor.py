@@ -7,7 +7,7 @@ import asyncio
 import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -23,7 +23,6 @@ RECOVERY_S = 2.0  # how much longer than last time a restarted loop must run to 
 LAG_PERIOD_S = 0.1
 CANCEL_AGAIN_S = 1.0
 LAG_WINDOW = 300  # samples kept: half a minute
-T = TypeVar("T")
 
 
 class LoopHealth(msgspec.Struct):
@@ -90,7 +89,7 @@ class Supervisor:
             recovery = asyncio.get_running_loop().call_later(healthy_after_s, setattr, health, "ok", True)
 
 
-async def run_all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def run_all[T](work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run all at once. The first failure cancels the rest, and is raised as it is."""
     try:
         async with asyncio.TaskGroup() as group:
@@ -103,7 +102,7 @@ async def run_all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 async def end_tasks(tasks: Iterable[asyncio.Task]) -> None:
     """Cancel the tasks in order, and wait until they have ended.
 
-    Cancellation is repeated, because a library may lose one (see `runtime/waiting.py`).
+    Cancellation is repeated, because a library may swallow one.
     """
     ending = dict.fromkeys(tasks)
     while ending:

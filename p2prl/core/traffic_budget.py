@@ -145,7 +145,7 @@ class TrafficBudget:
     def _read(self) -> dict[str, int]:
         try:
             return msgspec.json.decode(self._home.traffic_file.read_bytes(), type=dict[str, int])
-        except (OSError, msgspec.MsgspecError):  # There is none yet, or it is damaged, and the count begins anew.
+        except OSError, msgspec.MsgspecError:  # There is none yet, or it is damaged, and the count begins anew.
             return {}
 
 

@@ -52,7 +52,7 @@ def from_json(value: Any) -> Any:
         return value
     try:
         return json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return value
 
 

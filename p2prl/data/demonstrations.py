@@ -33,7 +33,7 @@ class Demonstration(msgspec.Struct, frozen=True, omit_defaults=True):
     wording: str = ""
     row: int = 0
 
-    def from_turn(self, number: int) -> "Demonstration":
+    def from_turn(self, number: int) -> Demonstration:
         """Move the turns before this one of the completion into the prompt."""
         return Demonstration([*self.prompt, *self.completion[:number]], self.completion[number:], self.tools)
 

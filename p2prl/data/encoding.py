@@ -36,7 +36,7 @@ def open_text(path: Path, encoding: str = "", remedy: str = "save it as UTF-8") 
 def _codec(encoding: str) -> str:
     try:
         "a".encode(encoding or "utf-8")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise ConfigError(f"the encoding {encoding!r} is unknown; name it like cp1252, utf-16 or shift_jis") from None
     return "utf-8-sig" if codecs.lookup(encoding or "utf-8").name == "utf-8" else encoding
 

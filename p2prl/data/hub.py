@@ -54,7 +54,7 @@ def download(source: str, *, is_test: bool = False) -> tuple[list[DataFile], str
         raise ConfigError(
             f"the data set {name} is gated: accept its terms on the Hub, then run {hub_program()} auth login"
         ) from None
-    except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
+    except errors.RepositoryNotFoundError, errors.RevisionNotFoundError:
         raise ConfigError(
             f"the Hub has no data set {source}, or it is private; check the name, or run {hub_program()} auth login"
         ) from None

@@ -40,7 +40,7 @@ def is_binary(value: object) -> bool:
 def read_images(columns: dict[str, Any], where: str, reading: Reading, folder: Path) -> dict[str, Any]:
     """Return a row with marks for the images in TRL's columns and in messages. `folder` is that of its file."""
     gallery = reading.gallery
-    if gallery is None or reading.images or not any(map(_may_show, columns, columns.values())):
+    if gallery is None or reading.images or not any(map(_may_show, columns, columns.values(), strict=True)):
         return _without_images(columns, where, reading)
     if gallery.refusal:  # A name counts as an image, and not as mere text, if its file is there.
         cells = [cell for name, cell in columns.items() if column_name(name) in COLUMNS]

@@ -248,7 +248,7 @@ def arrow_rows(path: Path) -> Iterator[tuple[str, Any, str]]:
             rows = (row for batch in batches for row in batch.to_pylist())
             for number, row in enumerate(rows, 1):
                 yield f"row {number}", row, ""
-    except (ConfigError, MemoryError):
+    except ConfigError, MemoryError:
         raise
     except (pyarrow.ArrowException, ValueError, OverflowError) as error:
         raise ConfigError(f"{path.name} can't be read: {str(error)[:200]}; is the file whole?") from None

@@ -39,14 +39,14 @@ class Split:
     evaluation: Sequence[int]
 
     @classmethod
-    def by_text(cls, texts: Sequence[str]) -> "Split":
+    def by_text(cls, texts: Sequence[str]) -> Split:
         sides: tuple[list[int], list[int]] = ([], [])
         for position, text in enumerate(texts):
             sides[held_out(text)].append(position)
         return cls(sides[0] or sides[1], sides[1] or sides[0])
 
     @classmethod
-    def tail(cls, num_items: int) -> "Split":
+    def tail(cls, num_items: int) -> Split:
         first = num_items - num_items // HELD_OUT_SHARE
         return cls(range(first), range(first, num_items) or range(num_items))
 

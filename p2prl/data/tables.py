@@ -225,7 +225,7 @@ def structure(text: str) -> Any:
         try:
             with warnings.catch_warnings(action="ignore"):
                 value = parse(text)
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             continue
         return value if isinstance(value, list | dict) else None
     return None

@@ -8,7 +8,7 @@ An unscored completion can't be compared with the environment's replies, so its 
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import msgspec
 
@@ -40,7 +40,6 @@ from p2prl.runtime.paths import Home
 
 TIMEOUT_S = 60.0
 INDEXING_S = 900.0  # The first request for demonstrations reads all test rows.
-T = TypeVar("T")
 ITEMS_AT_ONCE = 8  # prompts or turns of one request; each request has the whole timeout
 
 
@@ -240,7 +239,7 @@ class EnvironmentClient:
             return reply, asyncio.get_running_loop().time() - began
 
 
-def _batches(items: Sequence[T]) -> list[tuple[T, ...]]:
+def _batches[T](items: Sequence[T]) -> list[tuple[T, ...]]:
     return [tuple(items[first : first + ITEMS_AT_ONCE]) for first in range(0, len(items), ITEMS_AT_ONCE)]
 
 

@@ -70,14 +70,14 @@ class DecodedGroup(msgspec.Struct, frozen=True):
         return [completion.reward for completion in self.answers if completion.is_scored]
 
 
-def readable(shown: DecodedGroup, recipe: "Recipe") -> DecodedGroup:
+def readable(shown: DecodedGroup, recipe: Recipe) -> DecodedGroup:
     """Add the usual spelling to sums of the built-in task, whose model writes the lowest digit first."""
     if recipe.environment.name != "addition":
         return shown
     return msgspec.structs.replace(shown, answers=tuple(map(_highest_digit_first, shown.answers)))
 
 
-def readable_reply(text: str, recipe: "Recipe") -> str:
+def readable_reply(text: str, recipe: Recipe) -> str:
     """Return a reply in a chat as `readable` would show it."""
     if recipe.environment.name != "addition" or not text.isdecimal() or text == text[::-1]:
         return text
@@ -122,7 +122,7 @@ async def decode_completions(
         parts += [completion.token_ids[end - length : end] for length, end in zip(runs, ends, strict=True)]
         parts += [()] * (len(runs) % 2)  # pad, so that policy turns stay at even indices
     texts = await environment.texts(parts)
-    completions = tuple(map(_decoded, trajectories, (texts[begin:] for begin in begins)))
+    completions = tuple(map(_decoded, trajectories, (texts[begin:] for begin in begins), strict=True))
     if len(versions) < 2:
         return completions
     return tuple(

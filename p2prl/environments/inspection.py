@@ -160,7 +160,7 @@ def show(question: ShowQuestion) -> ShowReply:
         try:
             reward = task.reward(index, references)[0] if references else None
             responses = replies(task, index, references)
-        except (RewardFailed, ConfigError):
+        except RewardFailed, ConfigError:
             reward = None
             responses = ()
         return Shown(

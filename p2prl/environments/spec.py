@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     )
 
 # Packages that our extras install. Recipes are untrusted, so we recommend installing only these.
-PINNED = {"reasoning-gym==0.1.25": "tasks", "math-verify==0.9.0": "tasks", "verifiers==0.4.0": "verifiers"}
+PINNED = {"reasoning-gym==0.1.25": "tasks", "math-verify==0.9.0": "tasks", "verifiers==0.5.2": "verifiers"}
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class Spec(msgspec.Struct, frozen=True):
         )
 
 
-def spec_of(section: "EnvironmentSection", folders: Sequence[Path], sets: "Sequence[MixMember]" = ()) -> Spec:
+def spec_of(section: EnvironmentSection, folders: Sequence[Path], sets: Sequence[MixMember] = ()) -> Spec:
     members, evaluated = (
         tuple(Member(member.name, member.version, member.params, member.weight) for member in listed)
         for listed in (section.members, sets)
@@ -92,7 +92,7 @@ def spec_of(section: "EnvironmentSection", folders: Sequence[Path], sets: "Seque
     )
 
 
-def recipe_spec(recipe: "Recipe", folders: Sequence[Path]) -> Spec:
+def recipe_spec(recipe: Recipe, folders: Sequence[Path]) -> Spec:
     spec = spec_of(recipe.environment, folders, recipe.eval.sets)
     return msgspec.structs.replace(
         spec,
@@ -111,14 +111,15 @@ def decode(text: str) -> Spec:
 
 
 def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> Environment:
-    """Raises ConfigError if this machine lacks something. `python` is the running version, such as 3.11.
+    """Raises ConfigError if this machine lacks something. `python` is the running version, such as 3.14.
 
     With `strict` off, versions, hashes and `same_python` may be left out, to look at an environment without a swarm.
     """
     python = python or ".".join(platform.python_version_tuple()[:2])
     if spec.same_python and spec.same_python != python:
         raise ConfigError(
-            f"the recipe wants Python {spec.same_python} on every node (same_python), this is {python}; use that one"
+            f"the recipe wants Python {spec.same_python} on every node (same_python), this is {python}. Its owner can "
+            f"move the run with `p2prl recipe continue --set environment.same_python={python}`"
         )
     if spec.has_tools and spec.tools_revision == 1:
         raise ConfigError("tools of revision 1 no longer run. Upgrade the recipe with `p2prl recipe continue`")
@@ -190,5 +191,5 @@ def _check_reproducible(member: Member, environment: Environment, same_python: s
     if unsafe and not same_python:
         raise ConfigError(
             f"{quote(member.name)} is not the same everywhere ({unsafe}); take another, or set "
-            '[environment] same_python = "3.11", so that only nodes with that Python join'
+            '[environment] same_python = "3.14", so that only nodes with that Python join'
         )

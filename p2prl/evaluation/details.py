@@ -71,7 +71,7 @@ def decoded_details(data: bytes) -> Details:
     """A score counts without details too, so unreadable ones are left out."""
     try:
         return msgspec.msgpack.decode(data, type=Details) if data else NO_DETAILS
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return NO_DETAILS
 
 

@@ -25,7 +25,7 @@ class History(msgspec.Struct, frozen=True):
                 accepted[step] = score
         return accepted
 
-    def up_to(self, last_step: int) -> "History":
+    def up_to(self, last_step: int) -> History:
         """Return the current judge's scores up to a step, in order."""
         steps = sorted(step for step in self.scores if self.judged_from <= step <= last_step)
         return History({step: self.scores[step] for step in steps}, self.judged_from)

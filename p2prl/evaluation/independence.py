@@ -27,10 +27,10 @@ def independent_functions(source: bytes, names: Sequence[str]) -> set[str]:
     return {name for name in names if _are_elementwise(source, [name], _ConcurrentFlow)}
 
 
-def _are_elementwise(source: bytes, names: Sequence[str], flow: type["_Flow"]) -> bool:
+def _are_elementwise(source: bytes, names: Sequence[str], flow: type[_Flow]) -> bool:
     try:
         module = ast.parse(source)
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return False
     functions = {node.name: node for node in module.body if isinstance(node, Function) and not node.decorator_list}
     rebound = {name for node in module.body if not isinstance(node, Function) for name in _assigned(node)}

@@ -50,7 +50,7 @@ def has_offline_code(recipe: Recipe, home: Home) -> bool:
 def _readable_bundle(recipe: Recipe, home: Home) -> Bundle | None:
     try:
         return stored_bundle(recipe, home)
-    except (OSError, P2prlError):  # Whoever needs the code reports why it can't be read.
+    except OSError, P2prlError:  # Whoever needs the code reports why it can't be read.
         return None
 
 

@@ -146,7 +146,7 @@ class LocalEpisodes:
     @classmethod
     async def open(
         cls, chat: Chat, tools: Tools, rules: TurnRules, *, index: int, size: int, seed: int, step: int, **options: Any
-    ) -> "LocalEpisodes":
+    ) -> LocalEpisodes:
         """`options` are for a subclass."""
         try:
             opened = await tools.reset(await chat.reward_input(ScoringItem(index, (), ())), size, seed)

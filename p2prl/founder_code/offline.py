@@ -25,7 +25,7 @@ def is_offline(files: Mapping[str, bytes]) -> bool:
     own = {path.with_suffix("").parts[0] for path in modules if len(modules) > 1}
     try:
         imported = {name for source in modules.values() for name in _imports(ast.parse(source))}
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return False
     if any(map(_SIGNS.search, modules.values())):
         return False

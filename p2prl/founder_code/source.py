@@ -251,7 +251,7 @@ def _tree_or_empty(source: bytes) -> ast.Module:
     try:
         with warnings.catch_warnings(action="ignore"):
             return ast.parse(source.decode())
-    except (SyntaxError, ValueError):  # a Python file among the data
+    except SyntaxError, ValueError:  # a Python file among the data
         return ast.parse("")
 
 

@@ -3,7 +3,6 @@
 import json
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 from p2prl.environments.messages import RewardInput
 from p2prl.founder_code import messages
@@ -14,8 +13,6 @@ from p2prl.founder_code.episodes import EpisodesLost, HostBusy, ProcessLost, Req
 from p2prl.founder_code.pool import ProcessGone
 from p2prl.founder_code.totals import GroupScores
 from p2prl.runtime.children import ChildDied
-
-T = TypeVar("T", messages.Opened, messages.Called)
 
 
 class ToolSession:
@@ -65,7 +62,9 @@ class ToolSession:
             self._client.tell(self._child, partial(messages.Close, key=self._key))
             self._child = None
 
-    async def _ask(self, make: Callable[[int], object], kind: type[T], num_calls: int = 0) -> T:
+    async def _ask[T: (messages.Opened, messages.Called)](
+        self, make: Callable[[int], object], kind: type[T], num_calls: int = 0
+    ) -> T:
         try:
             self._child, reply = await self._client.ask(make, self._child, num_calls)
         except ProcessGone as error:

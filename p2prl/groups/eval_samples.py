@@ -107,7 +107,7 @@ def read_evaluated(folder: Path, step: int) -> Evaluated | None:
     for nearest in sorted(_steps(folder), key=lambda saved_step: abs(saved_step - step)):
         try:
             return codec.decode((folder / str(nearest)).read_bytes(), Evaluated, limit=MAX_BYTES)
-        except (OSError, PeerError):  # half written, or just deleted
+        except OSError, PeerError:  # half written, or just deleted
             continue
     return None
 

@@ -34,7 +34,6 @@ from p2prl.records import Announcement, Count, GroupHeader, Hash, PeerId, Versio
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.tasks import TaskSet
-from p2prl.runtime.waiting import wait_for
 from p2prl.versions.store import Versions
 
 DIGEST_S = 3.0
@@ -193,7 +192,7 @@ class GroupExchange:
         next_digest = self._context.now() + self._random.uniform(0, DIGEST_S)
         while True:
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._wake.wait(), TICK_S)
+                await asyncio.wait_for(self._wake.wait(), TICK_S)
             self._wake.clear()
             self._start_pulls()
             self._announce_to_new_validators()

@@ -34,7 +34,6 @@ from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.store import Leadership
 from p2prl.records import Hash, Rewards, Wire
 from p2prl.runtime import codec
-from p2prl.runtime.waiting import wait_for
 
 METHOD = "rewards"
 MAX_ASKED = 256
@@ -157,7 +156,7 @@ class ScoringLoop:
                 is_busy = not self._has_free_slot and not self._breaker.is_down
                 began_at = now()
                 with contextlib.suppress(TimeoutError):
-                    await wait_for(self._groups.arrived_unscored.wait(), IDLE_S)
+                    await asyncio.wait_for(self._groups.arrived_unscored.wait(), IDLE_S)
                 self._report_load(is_busy, now() - began_at, len(rows))
         finally:
             await end_tasks(self._running.values())

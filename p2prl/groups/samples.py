@@ -104,7 +104,7 @@ class SampleReader:
                 async with asyncio.timeout(ASK_S):
                     fetched = await self._ask(self._exchange, leader, request, SAMPLE if task else limit)
                     source = leader
-            except (PeerError, TimeoutError):
+            except PeerError, TimeoutError:
                 note = "the leader did not answer, so these are groups of this node alone"
         own = self._own(request, MAX_SEARCHED if task else limit)
         keys = {

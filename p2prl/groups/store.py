@@ -11,7 +11,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from statistics import fmean
-from typing import TypeVar
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
@@ -41,7 +40,6 @@ LARGE_TOKENS = 2**14  # larger groups are signed in a thread
 LOG_BYTES = 2**21  # checkpoint SQLite's write-ahead log at this size, half of its own threshold
 ROW_BYTES = 2**15  # estimated growth of that log for a group's row, without the body
 MAX_REFUSALS = 4096  # remembered, for workers that missed their verdict
-T = TypeVar("T")
 
 
 class Groups:
@@ -372,7 +370,7 @@ class Groups:
         await asyncio.to_thread(self._table.prune, max_bytes, older_than, num_young)
 
 
-async def _in_thread_if_large(read: Callable[[bytes], T], data: bytes) -> T:
+async def _in_thread_if_large[T](read: Callable[[bytes], T], data: bytes) -> T:
     return await asyncio.to_thread(read, data) if len(data) > LARGE_BYTES else read(data)
 
 

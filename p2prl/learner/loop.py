@@ -58,7 +58,6 @@ from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
 from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.runtime.text import quote
-from p2prl.runtime.waiting import wait_for
 from p2prl.step_records import (
     AUTOMATIC_RATE,
     RESTORED_STEP,
@@ -297,7 +296,7 @@ class LearnerLoop:
             return
         self._groups.ready.clear()
         with contextlib.suppress(TimeoutError):
-            await wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
+            await asyncio.wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
 
     async def _without_oversized(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
         if not self._trainer.holds_head:

@@ -47,7 +47,7 @@ class TriedWarmStart:
         """Return the result, if its weights are intact. One that lacked memory is made again, since that may have passed."""
         try:
             result = msgspec.json.decode(self._record.read_bytes(), type=Imitation)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None
         return None if result.num_left_out or why_state_invalid(self.weights, result.state) else result
 

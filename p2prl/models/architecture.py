@@ -144,7 +144,7 @@ def as_config_error(name: str) -> Iterator[None]:
     """Turn an error of transformers about a model into a ConfigError."""
     try:
         yield
-    except (ConfigError, MemoryError):
+    except ConfigError, MemoryError:
         raise
     except Exception as error:  # model code raises errors of every kind
         if isinstance(error, json.JSONDecodeError) and error.doc.startswith("\ufeff"):

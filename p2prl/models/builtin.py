@@ -21,7 +21,7 @@ MAX_POSITIONS = 64
 WEIGHTS = Path(__file__).parent / "builtin_weights" / "addition.safetensors"
 
 
-def make_builtin() -> "LlamaForCausalLM":
+def make_builtin() -> LlamaForCausalLM:
     """Return the architecture with float32 weights sampled from torch's global generator."""
     from transformers import LlamaConfig, LlamaForCausalLM
 

@@ -46,7 +46,7 @@ def find_counts(folder: Path, cache: Path) -> Counts | None:
     command = [sys.executable, "-P", "-m", "p2prl.trainer.model.counting", str(folder)]
     try:
         output = subprocess.run(command, capture_output=True, check=True).stdout.splitlines()[-1]
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     with contextlib.suppress(OSError):
         cache.mkdir(parents=True, exist_ok=True)

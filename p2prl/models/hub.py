@@ -235,7 +235,7 @@ def _weight_names(repository: Repository, index: Path, sizes: dict[str, int]) ->
     if index.exists():
         try:
             named = set(json.loads(index.read_text("utf-8"))["weight_map"].values())
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        except ValueError, LookupError, TypeError, AttributeError, RecursionError:
             named = {""}  # matches no file, so a damaged index is refused below
     if not all(name in sizes and _WEIGHTS.fullmatch(name) for name in named):
         raise ConfigError(f"the index of {repository} names files that it does not have; use another revision")

@@ -191,7 +191,7 @@ def have_same_writer(first: Path, second: Path) -> bool:
 def _writer(folder: Path) -> str:
     try:
         return msgspec.json.decode((folder / RECEIPT_NAME).read_bytes(), type=_Receipt).writer
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return ""
 
 
@@ -229,7 +229,7 @@ def vocab_size(files: ModelFiles) -> int:
     return stated or architecture.read_config(files.folder, str(files.folder)).get_text_config().vocab_size
 
 
-def load_module(source: str, cache: Path, dtype: "torch.dtype") -> "torch.nn.Module":
+def load_module(source: str, cache: Path, dtype: torch.dtype) -> torch.nn.Module:
     """Return the model with version 0's weights in `dtype`, in eval mode."""
     from p2prl.models.tensors import load_into
 
@@ -242,7 +242,7 @@ def load_module(source: str, cache: Path, dtype: "torch.dtype") -> "torch.nn.Mod
     return _from_folder(files.folder, dtype).eval()
 
 
-def load_mapped(source: str, cache: Path) -> "torch.nn.Module":
+def load_mapped(source: str, cache: Path) -> torch.nn.Module:
     """Return a model for computing in float32, whose parameters still map their bf16 file. No buffer is rounded."""
     import torch
 
@@ -394,7 +394,7 @@ def _check_small_files(folder: Path, name: str) -> None:
         FolderTokenizer(folder)
 
 
-def _convert_folder(origin: Path, staged: Path, progress: Callable[[str], None]) -> "torch.nn.Module":
+def _convert_folder(origin: Path, staged: Path, progress: Callable[[str], None]) -> torch.nn.Module:
     from transformers import AutoTokenizer
 
     if not (origin / "config.json").is_file():
@@ -423,7 +423,7 @@ def write_generation_config(config: Any, folder: Path) -> None:
     config.to_json_file(folder / "generation_config.json", use_diff=True, keys_to_pop=["compile_config"])
 
 
-def _read_folder(folder: Path, name: str) -> "torch.nn.Module":
+def _read_folder(folder: Path, name: str) -> torch.nn.Module:
     """Load an original checkpoint. Refuses one that lacks parameters, for which transformers would initialise random ones."""
     import torch
 
@@ -445,7 +445,7 @@ def _read_folder(folder: Path, name: str) -> "torch.nn.Module":
     return model
 
 
-def _from_folder(folder: Path, dtype: "torch.dtype", **options: bool) -> Any:
+def _from_folder(folder: Path, dtype: torch.dtype, **options: bool) -> Any:
     _stay_offline()
     from transformers.utils.logging import disable_progress_bar
 

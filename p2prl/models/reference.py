@@ -125,7 +125,7 @@ class _UpcastOnRead(nn.Module):
         self._read = read
         self._is_table = is_table
 
-    def forward(self, _placeholder: Tensor) -> "Tensor | _Table":
+    def forward(self, _placeholder: Tensor) -> Tensor | _Table:
         weight = self._read()
         return _Table(weight) if self._is_table and weight.ndim == 2 else weight.float()
 

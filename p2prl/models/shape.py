@@ -232,7 +232,7 @@ def _find(source: str, kind: str, target: str, cache: Path) -> Shape:
     if (folder / WEIGHTS_NAME).is_file():
         try:
             return prepared_shape(folder, quote(source))
-        except (BadRecord, StoreError):  # damaged: it will be converted again
+        except BadRecord, StoreError:  # damaged: it will be converted again
             return _unprepared_shape(folder, quote(source), cache)
     if kind == "hf":
         return _unprepared_shape(hub.fetch_config(target).parent, quote(source), cache)

@@ -65,7 +65,7 @@ class Internal(Enum):
         """Whether the installed transformers has this name. If not, a notice goes to stderr, which a node logs."""
         try:
             pkgutil.resolve_name(self.path)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             _give_notice(self)
             return False
         return True

@@ -38,7 +38,7 @@ def differ_only_by_writer(new: Path, earlier: Path) -> bool:
             for folder in (new, earlier)
         )
         config, generation = ([json.loads(files.pop(name, b"{}")) for files in (ours, theirs)] for name in CONFIGS)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     # A generation config omits its defaults, so there a missing key is a difference too.
     same_generation = generation[0] | {VERSION_KEY: ""} == generation[1] | {VERSION_KEY: ""}

@@ -74,7 +74,7 @@ def from_bytes(route: bytes) -> str:
     """Return any multiaddr as text; "" if it can't be read."""
     try:
         return str(Multiaddr(route))
-    except (MultiaddrError, ValueError):
+    except MultiaddrError, ValueError:
         return ""
 
 

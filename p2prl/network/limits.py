@@ -13,7 +13,7 @@ import types
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -31,10 +31,8 @@ LOOP_SHARE = 0.1  # of the event loop's time, for the requests of one peer
 LOOP_BURST_S = 10.0
 UPLINK_S = 3.0  # continuous upload time for one measurement: buffers absorb the first second
 
-T = TypeVar("T")
 
-
-class PerPeerLru(Generic[T]):
+class PerPeerLru[T]:
     """A row for each peer, made on demand; beyond MAX_PEERS the least recently used row is dropped."""
 
     def __init__(self, make: Callable[[], T]) -> None:
@@ -171,7 +169,7 @@ class LoopTimeLimiter:
         self._new = TokenBucket(1 / NEWCOMER_ONE_IN, 1.0)
         self._new_turn = asyncio.Lock()
 
-    async def run(self, peer: str, is_new: bool, begin: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, peer: str, is_new: bool, begin: Callable[[], Awaitable[T]]) -> T:
         """Do the work of a request when the peer may have it done. Raises OverQuota."""
         if is_new:
             async with self._new_turn:
@@ -183,7 +181,7 @@ class LoopTimeLimiter:
         return await self._charged(begin().__await__(), buckets)
 
     @types.coroutine
-    def _charged(self, work: Generator[Any, Any, T], buckets: list[TokenBucket]) -> Generator[Any, Any, T]:
+    def _charged[T](self, work: Generator[Any, Any, T], buckets: list[TokenBucket]) -> Generator[Any, Any, T]:
         """Await `work`, and take the time between its waits from the buckets."""
         resume = partial(work.send, None)
         while True:

@@ -234,7 +234,7 @@ class MeteredTransport:
 
     async def stream(
         self, peer: str, method: str, body: bytes, *, item_timeout_s: float = 10.0, max_bytes: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         self._sent(method, len(body), peer)
         items = self._inner.stream(peer, method, body, item_timeout_s=item_timeout_s, max_bytes=max_bytes)
         async with closing(items):

@@ -61,7 +61,7 @@ class Traffic(msgspec.Struct, frozen=True):
     def total(self) -> int:
         return sum(self.sent.values()) + sum(self.received.values())
 
-    def by_kind(self) -> "Traffic":
+    def by_kind(self) -> Traffic:
         """The same bytes summed up by the kinds of `KIND_OF`."""
         return Traffic(_by_kind(self.sent), _by_kind(self.received))
 
@@ -148,7 +148,7 @@ class Transport(Protocol):
 
     def stream(
         self, peer: str, method: str, body: bytes, *, item_timeout_s: float = 10.0, max_bytes: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield items until the end mark. Raises Truncated without one, TooLarge beyond `max_bytes` in total."""
         ...
 
@@ -167,7 +167,7 @@ async def join_or_meet(transport: Transport, addresses: Sequence[str]) -> list[J
     return reports if any(report.peer for report in reports) else [*reports, *await transport.meet()]
 
 
-def closing(items: AsyncIterator[bytes]) -> "contextlib.aclosing[AsyncGenerator[bytes, None]]":
+def closing(items: AsyncIterator[bytes]) -> contextlib.aclosing[AsyncGenerator[bytes]]:
     """`contextlib.aclosing` for async generators that are typed as iterators, as stream handlers are."""
     return contextlib.aclosing(items)  # pyright: ignore[reportArgumentType, reportReturnType]
 

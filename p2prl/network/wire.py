@@ -55,7 +55,7 @@ async def handle_call(handler: CallHandler, method: str, peer: str, body: bytes)
         return encode_failure(_handler_failed(method, error))
 
 
-async def handle_stream(handler: StreamHandler, method: str, peer: str, body: bytes) -> AsyncGenerator[bytes, None]:
+async def handle_stream(handler: StreamHandler, method: str, peer: str, body: bytes) -> AsyncGenerator[bytes]:
     """Yield the handler's items. Raises nothing but PeerErrors."""
     try:
         async with closing(handler(peer, body)) as items:

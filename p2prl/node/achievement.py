@@ -47,7 +47,7 @@ class Achievement:
         self._task = codec.content_hash(task.encode()).hex()[:16]
         try:
             self.start: Start | None = msgspec.json.decode(self._file.read_bytes(), type=Start)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             self.start = None
 
     @property

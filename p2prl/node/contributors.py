@@ -38,7 +38,7 @@ class Tally(msgspec.Struct, frozen=True):
     num_settled: int = 0
     recent: dict[int, tuple[bytes, ...]] = {}
 
-    def after(self, head_step: int, newest_first: Iterable[Manifest]) -> "Tally":
+    def after(self, head_step: int, newest_first: Iterable[Manifest]) -> Tally:
         """Return the tally for the chain of a new head. After a longer rollback, the discarded versions still count."""
         new = takewhile(lambda manifest: manifest.version.step > self.settled_step, newest_first)
         steps = {step: workers for step, workers in self.recent.items() if step <= head_step}
@@ -82,7 +82,7 @@ def _file_of(home: Home, root: bytes) -> Path:
 def read_contributors(home: Home, root: bytes) -> Saved:
     try:
         return msgspec.msgpack.decode(_file_of(home, root).read_bytes(), type=Saved)
-    except (OSError, msgspec.DecodeError):  # the count begins anew, and says how much it covers
+    except OSError, msgspec.DecodeError:  # the count begins anew, and says how much it covers
         return Saved()
 
 

@@ -533,7 +533,7 @@ def make_transport(
     swarm: bytes,
     *,
     is_first: bool = False,
-) -> "Libp2pTransport":
+) -> Libp2pTransport:
     from p2prl.network.libp2p.transport import Libp2pTransport  # imports hivemind: seconds
 
     return Libp2pTransport(

@@ -229,7 +229,7 @@ def output_of(*command: str) -> str:
         return ""
     try:
         return subprocess.run([program, *command[1:]], capture_output=True, text=True, timeout=5, check=True).stdout
-    except (OSError, subprocess.SubprocessError, UnicodeDecodeError):
+    except OSError, subprocess.SubprocessError, UnicodeDecodeError:
         return ""
 
 

@@ -61,7 +61,7 @@ class Batch:
         """[B], tokens of each completion, at least 1 so that it can divide."""
         return self.mask.sum(1).clamp(min=1).to(self.behavior_logp.dtype)
 
-    def prepare(self) -> "Batch":
+    def prepare(self) -> Batch:
         """Drop unusable completions and compute the statistics. Doing it twice changes nothing."""
         self._check()
         mask = self.mask.bool()
@@ -96,7 +96,7 @@ class Batch:
             computed["tail_moment"] = tail_moments(batch, self.prox_logp)
         return replace(batch, **{name: value for name, value in computed.items() if getattr(self, name) is None})
 
-    def split(self, rows: Tensor | Sequence[int]) -> "Batch":
+    def split(self, rows: Tensor | Sequence[int]) -> Batch:
         """Return the micro-batch with these N rows; it keeps the statistics of the whole batch.
 
         Raises BatchError for rows that cut a group where score norms are known: the minimum-variance baseline needs
@@ -109,7 +109,7 @@ class Batch:
             require_whole_groups(part)
         return part
 
-    def to(self, device: torch.device | str) -> "Batch":
+    def to(self, device: torch.device | str) -> Batch:
         return replace(self, **{name: value.to(device) for name, value in self._tensors().items()})
 
     def _tensors(self) -> dict[str, Tensor]:

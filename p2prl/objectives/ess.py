@@ -20,7 +20,7 @@ class EssState(msgspec.Struct, frozen=True):
     n: int = 0
 
     @classmethod
-    def of(cls, log_weight: Tensor) -> "EssState":
+    def of(cls, log_weight: Tensor) -> EssState:
         """From log weights [B]; -inf is a weight of 0, which counts in n."""
         if not log_weight.numel():
             return cls()
@@ -31,7 +31,7 @@ class EssState(msgspec.Struct, frozen=True):
         weights = torch.exp(values - top)
         return cls(top, weights.sum().item(), weights.square().sum().item(), values.numel())
 
-    def merge(self, other: "EssState") -> "EssState":
+    def merge(self, other: EssState) -> EssState:
         num = self.n + other.n
         if math.isnan(self.max) or math.isnan(other.max):
             return EssState(math.nan, 0.0, 0.0, num)
@@ -44,7 +44,7 @@ class EssState(msgspec.Struct, frozen=True):
             top, self.sum * mine + other.sum * theirs, self.sum2 * mine * mine + other.sum2 * theirs * theirs, num
         )
 
-    def scaled(self, num: int) -> "EssState":
+    def scaled(self, num: int) -> EssState:
         """Return the state of `num` completions like these."""
         share = num / self.n if self.n else 0.0
         return EssState(self.max, self.sum * share, self.sum2 * share, num if self.n else 0)

@@ -66,13 +66,13 @@ class Objective:
         """Raise ConfigError for an unknown option, or a missing one."""
         self._complete(options)
 
-    def with_options(self, options: Options) -> "Objective":
+    def with_options(self, options: Options) -> Objective:
         """Return the objective with these options as its defaults."""
         changed = copy.copy(self)
         changed.options = self._complete(options)
         return changed
 
-    def with_log_weights(self, log_weights: LogWeights) -> "Objective":
+    def with_log_weights(self, log_weights: LogWeights) -> Objective:
         """Return the objective with other weights for the effective sample size."""
         changed = copy.copy(self)
         changed._log_weights = log_weights

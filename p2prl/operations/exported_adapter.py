@@ -20,7 +20,7 @@ def read_adapter(folder: Path, recipe: Recipe, state: Path) -> Version:
         config = json.loads((folder / ADAPTER_CONFIG).read_bytes())
         fits = recipe.learner.training == "lora" and (config["r"], config["lora_alpha"]) == (lora.rank, lora.alpha)
         facts = {"base_hash": recipe.model.hash} | json.loads((folder / "p2prl.json").read_bytes())  # 0.4.0 wrote none
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         fits = False
         facts = {}
     if not fits:

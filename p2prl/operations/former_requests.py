@@ -101,7 +101,7 @@ def _has_same_inputs(home: Home, earlier: Recipe, draft: Recipe, *, by_side: boo
             and all(_is_same_task(home, *pair, by_side=by_side) for pair in zip(theirs, ours, strict=True))
             and _has_same_demonstrations(home, earlier, draft, is_column=is_column)
         )
-    except (ConfigError, OSError, ValueError):  # The run's files are gone or damaged.
+    except ConfigError, OSError, ValueError:  # The run's files are gone or damaged.
         return False
 
 

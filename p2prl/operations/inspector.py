@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from typing import TypeVar
 
 import msgspec
 
@@ -23,10 +22,9 @@ from p2prl.runtime.text import quote
 
 TIMEOUT_S = 600
 NUM_READ = 4  # prompts that a check encodes for the model
-T = TypeVar("T")
 
 
-def ask_inspector(home: Home, question: msgspec.Struct, kind: type[T]) -> T:
+def ask_inspector[T](home: Home, question: msgspec.Struct, kind: type[T]) -> T:
     """Query the inspection process. Raises ConfigError or P2prlError if it reports one, or does not reply."""
     try:
         encoded = msgspec.json.encode(question)

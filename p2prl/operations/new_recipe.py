@@ -220,7 +220,7 @@ def _try_task(
     if shows_data or calls_reward:
         try:
             return first_look(home, recipe, reporter, calls_reward=calls_reward)
-        except (AgentRefused, ToolRefused):
+        except AgentRefused, ToolRefused:
             request.path.unlink()
             raise
         except P2prlError as error:

@@ -26,6 +26,6 @@ class Reporter:
         """Ask a person whether to go on despite the last warnings. Without one, the answer is no."""
         return False
 
-    def ask_consent(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
+    def ask_consent(self, home: Home, recipe: Recipe, settings: NodeConfig) -> bool | None:
         """Ask whether the recipe's reward code may run here. None means that nobody has answered."""
         return None

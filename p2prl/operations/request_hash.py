@@ -75,7 +75,7 @@ def written_before(home: Home, request_hash: str, replaces: Path | None) -> Run 
     """Return the request's recipe, if the home has run it or the file that is replaced still has it."""
     try:
         swarm_id = bytes.fromhex((home.requests / request_hash).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     for path in filter(None, (replaces, home.of(swarm_id).recipe_file, home.last_recipe)):
         with contextlib.suppress(ConfigError):

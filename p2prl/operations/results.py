@@ -15,7 +15,7 @@ class Difference(msgspec.Struct, frozen=True):
     better: int
     worse: int
     num_prompts: int = 0
-    functions: dict[str, "Difference"] = {}  # of each reward function, before its weight
+    functions: dict[str, Difference] = {}  # of each reward function, before its weight
 
 
 class Evaluation(msgspec.Struct, frozen=True):
@@ -29,7 +29,7 @@ class Evaluation(msgspec.Struct, frozen=True):
     pass_at: dict[int, float]
     mean_tokens: float
     truncated: float
-    against: "Evaluation | None" = None
+    against: Evaluation | None = None
     difference: Difference | None = None
     num_skipped: int = 0  # prompts without a completion
     num_unscored: int = 0  # completions without a reward

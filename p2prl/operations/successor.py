@@ -435,7 +435,7 @@ def _read_edited(home: Home, name: str) -> tuple[Recipe, str]:
     path = Path(name)
     try:
         document = tomlkit.parse(without_key(decode_toml(path.read_bytes())))
-    except (OSError, ValueError, TOMLKitError):
+    except OSError, ValueError, TOMLKitError:
         return recipes.find(str(path))  # raises a clear error
     reward = document.get("reward")
     if isinstance(reward, dict) and isinstance(reward.get("file"), str) and "hash" not in reward:

@@ -136,14 +136,14 @@ class Cards:
         for path in reversed(self._files()):
             try:
                 cards.append(read_card(path.read_bytes(), now))
-            except (OSError, PeerError):
+            except OSError, PeerError:
                 continue  # out of date, or damaged: the founder's next card takes its place
         return cards
 
     def get(self, swarm: bytes, founder: str, now: float) -> VerifiedCard | None:
         try:
             listed = read_card(self._path(swarm, founder).read_bytes(), now)
-        except (OSError, PeerError):
+        except OSError, PeerError:
             return None
         return listed if (listed.swarm, listed.founder) == (swarm, founder) else None
 

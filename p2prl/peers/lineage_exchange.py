@@ -50,7 +50,7 @@ async def fetch_lineage(transport: Transport, peer: str, recipe: Recipe) -> tupl
             current = await anext(items, b"")
             async for data in items:
                 links.append(read_successor(data, recipe))
-    except (PeerError, TimeoutError):  # no reply, or an invalid record: the node asks other peers later
+    except PeerError, TimeoutError:  # no reply, or an invalid record: the node asks other peers later
         pass
     later = (link.recipe for link in links if link.recipe.parent.generation > recipe.parent.generation)
     return next((each for each in later if each.swarm_id == current), recipe), links

@@ -58,7 +58,7 @@ def meeting_for(home: Home, config: NodeConfig, secret: bytes, servers: Iterable
 def known_servers(home: Home) -> tuple[str, ...]:
     try:
         return tuple(home.ipfs_servers.read_text("ascii").split())
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ()
 
 

@@ -17,7 +17,6 @@ from p2prl.network.meeting import MeetingState
 from p2prl.network.transport import Transport
 from p2prl.peers.store import Peers
 from p2prl.runtime import codec
-from p2prl.runtime.waiting import wait_for
 
 METHOD = "p2prl/reach"
 SEEN_AT = "p2prl/seen-at"
@@ -49,7 +48,7 @@ async def ask_address(transport: Transport, peer: str, port: int) -> str:
     try:
         host = (await transport.call(peer, SEEN_AT, b"")).decode("ascii", "replace")
         address = check(f"{host_part(host)}/tcp/{port}/p2p/{transport.peer_id}")
-    except (PeerError, ConfigError):
+    except PeerError, ConfigError:
         return ""
     return address if "/" not in host and is_public(address) else ""
 
@@ -151,7 +150,7 @@ async def watch_reach(context: NodeContext, peers: Peers) -> None:
 
 async def _is_reachable(host: str, port: int) -> bool:
     try:
-        _, writer = await wait_for(asyncio.open_connection(host, port), DIAL_TIMEOUT_S)
+        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), DIAL_TIMEOUT_S)
     except OSError:
         return False
     writer.close()

@@ -138,7 +138,7 @@ class Plan(msgspec.Struct, frozen=True):
     is_reduced: bool = False  # Other programs on the GPU have made this plan worse than that of an idle one.
     state_tokens: int = 0  # A sequence's recurrent states take the room of so many tokens in the cache.
 
-    def is_worse_than(self, other: "Plan") -> bool:
+    def is_worse_than(self, other: Plan) -> bool:
         """Compare with a plan for more free memory."""
         is_other_kind = (self.engine, self.dtype, self.base_bytes) != (other.engine, other.dtype, other.base_bytes)
         return is_other_kind or self.batch_tokens < REDUCED_SHARE * other.batch_tokens

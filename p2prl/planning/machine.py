@@ -116,7 +116,7 @@ class Hardware(msgspec.Struct, frozen=True):
     has_memory_files: bool = True
     has_apple_gpu: bool = False
 
-    def with_free(self, free_bytes: int) -> "Hardware":
+    def with_free(self, free_bytes: int) -> Hardware:
         return msgspec.structs.replace(self, machine=msgspec.structs.replace(self.machine, free_bytes=free_bytes))
 
     @property

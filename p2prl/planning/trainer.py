@@ -268,5 +268,5 @@ class MicroBatchSize:
     def _read_saved(self) -> dict[str, int]:
         try:
             return msgspec.json.decode(self._path.read_bytes(), type=dict[str, int])
-        except (OSError, msgspec.MsgspecError):  # none yet, or damaged: it is learnt again
+        except OSError, msgspec.MsgspecError:  # none yet, or damaged: it is learnt again
             return {}

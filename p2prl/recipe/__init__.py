@@ -142,13 +142,13 @@ class Recipe(Section):
         return {key: value for key, value in data.items() if key != admission_key.NAME}
 
     @model_validator(mode="after")
-    def _public_or_by_invite(self) -> "Recipe":
+    def _public_or_by_invite(self) -> Recipe:
         if self.invite_only and self.learner.founder:
             raise ValueError("a swarm with learner.founder is public; remove invite_only")
         return self
 
     @model_validator(mode="after")
-    def _short_enough(self) -> "Recipe":
+    def _short_enough(self) -> Recipe:
         if self.max_completion_tokens > MAX_COMPLETION_TOKENS:
             raise ValueError(
                 f"environment.max_turns times sampling.max_new_tokens and environment.max_given_tokens are "
@@ -157,7 +157,7 @@ class Recipe(Section):
         return self
 
     @model_validator(mode="after")
-    def _one_turn_for_reward_code(self) -> "Recipe":
+    def _one_turn_for_reward_code(self) -> Recipe:
         if self.has_reward_code and self.environment.max_turns > 1 and not self.has_tools:
             raise ValueError(
                 "without tools, reward functions score completions of one turn; add --tools, or remove "
@@ -166,7 +166,7 @@ class Recipe(Section):
         return self
 
     @model_validator(mode="after")
-    def _best_by_a_reward_function(self) -> "Recipe":
+    def _best_by_a_reward_function(self) -> Recipe:
         if self.eval.best_by and self.eval.best_by not in self.reward.functions:
             names = ", ".join(self.reward.functions)
             remedy = (
@@ -178,7 +178,7 @@ class Recipe(Section):
         return self
 
     @model_validator(mode="after")
-    def _tools_can_run(self) -> "Recipe":
+    def _tools_can_run(self) -> Recipe:
         if self.has_tools and not self.has_reward_code:
             raise ValueError("[tools] needs the code of [reward]; `p2prl recipe new --tools FILE` writes both")
         if self.has_tools and self.model.text_prompts == "exact":
@@ -186,7 +186,7 @@ class Recipe(Section):
         return self
 
     @model_validator(mode="after")
-    def _exact_prompts_stand_alone(self) -> "Recipe":
+    def _exact_prompts_stand_alone(self) -> Recipe:
         if self.model.text_prompts == "exact" and (self.environment.system or self.environment.examples):
             raise ValueError(
                 'with model.text_prompts = "exact", the model gets each prompt as it is, so a system prompt or few-shot '
@@ -195,7 +195,7 @@ class Recipe(Section):
         return self
 
     @model_validator(mode="after")
-    def _starts_from_its_model(self) -> "Recipe":
+    def _starts_from_its_model(self) -> Recipe:
         if self.is_successor and not self.parent.step and self.parent.hash != self.model.hash:
             raise ValueError("parent.hash is not that of version 0; let `p2prl recipe continue` write [parent]")
         return self
@@ -407,7 +407,7 @@ def available(folders: tuple[Path, ...] = ()) -> dict[str, tuple[str, ...]]:
         for path in sorted(folder.glob("*.toml")):
             try:
                 texts[path.stem] = (*texts.get(path.stem, ()), _read(path))
-            except (OSError, UnicodeDecodeError):
+            except OSError, UnicodeDecodeError:
                 continue  # a broken file must not hide the others
     return texts
 

@@ -46,7 +46,7 @@ def without_retired_keys(data: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def why_outdated(recipe: "Recipe") -> str:
+def why_outdated(recipe: Recipe) -> str:
     """Return a clause that follows "since", or "" for a recipe with today's rules."""
     if recipe.revision < REVISION:
         return (
@@ -64,21 +64,21 @@ def why_outdated(recipe: "Recipe") -> str:
     return ""
 
 
-def states_revision(recipe: "Recipe") -> bool:
+def states_revision(recipe: Recipe) -> bool:
     """A recipe without that key was written by hand, or before `recipe new` chose how to train."""
     return "revision" in recipe.model_fields_set
 
 
-def max_groups(recipe: "Recipe") -> int:
+def max_groups(recipe: Recipe) -> int:
     """Return the most groups that one of a run's versions may have."""
     learner = recipe.learner
     return max(learner.max_batch, min(MAX_FILLED * learner.groups_per_step, 1024) if learner.fill_step else 0)
 
 
-def has_changed_prompts(recipe: "Recipe") -> bool:
+def has_changed_prompts(recipe: Recipe) -> bool:
     """Whether releases before 0.10.0 assign other prompts and group sizes to this recipe's workers."""
     return recipe.sampling.by_difficulty
 
 
-def rounds_to_nearest(recipe: "Recipe") -> bool:
+def rounds_to_nearest(recipe: Recipe) -> bool:
     return recipe.revision < FIRST_WITH_RESIDUALS

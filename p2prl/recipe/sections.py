@@ -173,14 +173,14 @@ class EnvironmentSection(Section):
     examples: Annotated[tuple[Example, ...], Field(max_length=32)] = ()
     """Few-shot turns before each prompt, like [{ user = "2+2?", assistant = "4" }]."""
     same_python: Annotated[str, Field(pattern=r"^(3\.[0-9]{1,2})?$")] = ""
-    """The Python that every node must run, like 3.11: for environments whose prompts depend on it."""
+    """The Python that every node must run, like 3.14: for environments whose prompts depend on it."""
     max_turns: Annotated[int, Field(ge=1, le=MAX_TURNS)] = 1
     """The most turns of a completion, with tools or an environment that replies. Each has up to `sampling.max_new_tokens`."""
     max_given_tokens: Annotated[int, Field(ge=1, le=65536)] = 1024
     """The most tokens of the environment's replies in one conversation."""
 
     @model_validator(mode="after")
-    def _one_or_a_mix(self) -> "EnvironmentSection":
+    def _one_or_a_mix(self) -> EnvironmentSection:
         if self.mix and (self.name != MIXTURE or self.version or self.params):
             raise ValueError("name, version and params belong to each member of mix, not beside it")
         if not self.mix and self.name == MIXTURE:
@@ -216,7 +216,7 @@ class RewardSection(Section):
     """The Hub models that the file loads, as OWNER/NAME@COMMIT. Learners fetch them before the file is imported."""
 
     @model_validator(mode="after")
-    def _is_complete(self) -> "RewardSection":
+    def _is_complete(self) -> RewardSection:
         if len({bool(self.file), bool(self.hash), bool(self.functions)}) > 1:
             raise ValueError("it needs file, hash and functions; `p2prl recipe new --reward FILE` writes them")
         if len(set(self.functions)) < len(self.functions):
@@ -255,7 +255,7 @@ class ToolsSection(Section):
     """What an agent gets when there is no room for a further turn. After an empty turn, it can score the episode itself."""
 
     @model_validator(mode="after")
-    def _agent_stands_alone(self) -> "ToolsSection":
+    def _agent_stands_alone(self) -> ToolsSection:
         if self.agent and (self.functions or self.environment):
             raise ValueError("an agent brings its own tools; remove functions and environment")
         return self
@@ -288,7 +288,7 @@ class WarmStartSection(Section):
     """The size of that file."""
 
     @model_validator(mode="after")
-    def _has_demonstrations(self) -> "WarmStartSection":
+    def _has_demonstrations(self) -> WarmStartSection:
         if not self.hash and (self.epochs or self.batch_size or self.learning_rate):
             raise ValueError("it has no demonstrations; name them with --demonstrations FILE")
         return self
@@ -543,7 +543,7 @@ class LearnerSection(Section):
             raise ValueError(f'give a whole number from 1 to {MAX_SURPLUS}, or "{AUTO}"') from None
 
     @model_validator(mode="after")
-    def _founder_or_learners(self) -> "LearnerSection":
+    def _founder_or_learners(self) -> LearnerSection:
         if self.founder and not is_peer_id(self.founder):
             raise ValueError(f"founder = {self.founder!r} is not a valid peer id; `p2prl swarm create` fills it in")
         if self.founder and self.learners:
@@ -597,7 +597,7 @@ class ParentSection(Section):
     """The hash of that version's weights, if a KL penalty refers to them."""
 
     @model_validator(mode="after")
-    def _is_complete(self) -> "ParentSection":
+    def _is_complete(self) -> ParentSection:
         are_set = {bool(value) for value in (self.swarm, self.root, self.generation, self.hash, self.origin)}
         if (
             len(are_set) > 1

@@ -83,7 +83,7 @@ def older_defaults(schema: int) -> dict[str, Any]:
     return {path: value for ended, paths in OLDER_DEFAULTS.items() if schema < ended for path, value in paths.items()}
 
 
-def canonical(recipe: "Recipe") -> bytes:
+def canonical(recipe: Recipe) -> bytes:
     omits_defaults = recipe.schema_ >= 5
     value = recipe.model_dump(mode="json", by_alias=True, exclude={"name"}, exclude_defaults=omits_defaults)
     options = value.get("objective", {}).get("options", {})
@@ -119,7 +119,7 @@ def _drop_later_defaults(
             del value[key]
 
 
-def _needs(recipe: "Recipe", schema: int) -> bool:
+def _needs(recipe: Recipe, schema: int) -> bool:
     """Whether the recipe uses a key or value that `schema` introduced."""
     if schema == 3 and any(isinstance(param, (list, dict)) for param in recipe.environment.params.values()):
         return True

@@ -262,7 +262,7 @@ class Sampler:
         self._recipe = recipe
         self._fixed_step: int | None = None
 
-    def at_step(self, step: int) -> "Sampler":
+    def at_step(self, step: int) -> Sampler:
         """Return a sampler whose reward code sees this `trainer_state.global_step`, whichever version is loaded."""
         sampler = copy.copy(self)
         sampler._fixed_step = step

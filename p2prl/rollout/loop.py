@@ -49,7 +49,6 @@ from p2prl.rollout import group_sampler
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.group_sampler import PromptChoice, SampledBatch, Sampler
 from p2prl.rollout.held_out import HeldOutScorer
-from p2prl.runtime.waiting import wait_for
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.store import Versions
 
@@ -354,7 +353,7 @@ class RolloutLoop:
         if self._expects_turn and self._engine.version != self._versions.head and not self._loading.locked():
             # The engine would discard the version for the trainer's turn, and load it again on waking.
             try:
-                await wait_for(self._gpu_lock.trainer_waiting.wait(), TURN_WAIT_S)
+                await asyncio.wait_for(self._gpu_lock.trainer_waiting.wait(), TURN_WAIT_S)
             except TimeoutError:
                 self._expects_turn = False
         async with self._loading:

@@ -185,7 +185,7 @@ def hinted_vendor() -> str:
         try:
             if int(file.read_text()) >= MIN_AMD_BYTES:
                 return "amd"
-        except (OSError, ValueError):  # the GPU was removed or is suspended
+        except OSError, ValueError:  # the GPU was removed or is suspended
             continue
     return "amd" if any(Path(sys.prefix).glob("lib/*/site-packages/torch-*rocm*")) else ""
 

@@ -1,13 +1,10 @@
 """A dictionary of limited size, for the tables that peers or time would otherwise grow without end."""
 
 from collections import OrderedDict
-from typing import Any, TypeVar
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
+from typing import Any
 
 
-class BoundedDict(OrderedDict[Key, Value]):
+class BoundedDict[Key, Value](OrderedDict[Key, Value]):
     """Beyond `maxlen` keys, the one that was set longest ago is dropped. Reading a key does not renew it."""
 
     def __init__(self, maxlen: int) -> None:

@@ -27,7 +27,6 @@ from p2prl.runtime.fork_server import Forked
 from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
 from p2prl.runtime.progress import Silence, hangs, work_of
-from p2prl.runtime.waiting import wait_for
 
 KILLED = "killed: another program sent SIGKILL, or the machine ran out of memory"
 MEANINGS = {
@@ -312,7 +311,7 @@ class Child:
         if self._reader is not None:
             self._reader.cancel()
         try:
-            code = await wait_for(process.wait(), patience_s)
+            code = await asyncio.wait_for(process.wait(), patience_s)
         except TimeoutError:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()

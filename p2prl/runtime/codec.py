@@ -7,7 +7,7 @@ kind or be carried into another swarm. It is made in the same way in every relea
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from blake3 import blake3
@@ -16,7 +16,6 @@ from p2prl import records
 from p2prl.errors import BadRecord, BadSignature, TooLarge, UnknownKind, WrongSwarm
 from p2prl.runtime.identity import Identity, verify
 
-T = TypeVar("T")
 ZERO_HASH = bytes(32)
 SIGNATURE_CONTEXT = b"/4\0"  # never changes: with another one, no other release could verify our records
 MAX_BYTES: dict[type, int] = {  # of a record, signed or plain
@@ -49,7 +48,7 @@ class Envelope(records.Wire, frozen=True):
     signature: bytes
 
 
-class SignedRecord(msgspec.Struct, Generic[T], frozen=True):
+class SignedRecord[T](msgspec.Struct, frozen=True):
     """A record whose signature was verified. `id` is the blake3 of its payload."""
 
     record: T
@@ -69,7 +68,7 @@ def limit_of(kind: type) -> int:
     return MAX_BYTES.get(kind, DEFAULT_MAX_BYTES)
 
 
-def decode(data: bytes, kind: type[T], *, limit: int | None = None) -> T:
+def decode[T](data: bytes, kind: type[T], *, limit: int | None = None) -> T:
     """Return the record. Raises BadRecord, or TooLarge over `limit` bytes (by default the kind's own limit)."""
     limit = limit_of(kind) if limit is None else limit
     if len(data) > limit:
@@ -103,7 +102,7 @@ def signer_of(data: bytes) -> str:
     return decode(data, Envelope, limit=2**26).signer
 
 
-def verify_record(
+def verify_record[T](
     data: bytes, kind: type[T], swarm: bytes, *, owner: Callable[[T], str] | None = None
 ) -> SignedRecord[T]:
     """Verify, then decode. `owner` returns the peer that the record names, which must be the signer.

@@ -114,7 +114,7 @@ def refuse_calls(refused: Iterable[str], path_at: int = 0) -> None:
         instructions = ctypes.create_string_buffer(program, len(program))
         descriptor = struct.pack("@HP", len(program) // 8, ctypes.addressof(instructions))  # struct sock_fprog
         _call(number_of("seccomp", machine), _SET_MODE_FILTER, _ALL_THREADS, descriptor)
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return  # some containers allow no filters; `lacks` says so
 
 

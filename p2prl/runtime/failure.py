@@ -86,7 +86,7 @@ class Failure(msgspec.Struct, frozen=True, tag=True):
     message: str
 
     @classmethod
-    def of(cls, error: P2prlError) -> "Failure":
+    def of(cls, error: P2prlError) -> Failure:
         kind = next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
         return cls(kind.__name__, escape(str(error), keep="\n"))
 
@@ -105,6 +105,6 @@ def raise_failure(reply: str | bytes) -> None:
     """Raise the error that a child's reply holds, if it is one."""
     try:
         failure = msgspec.json.decode(reply, type=Failure)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return
     raise failure.error()

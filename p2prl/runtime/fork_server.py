@@ -209,7 +209,7 @@ def _accept(listener: socket.socket) -> tuple[socket.socket, ForkRequest, list[i
     try:
         data, files, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 2)
         return connection, msgspec.msgpack.decode(data, type=ForkRequest), list(files)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         connection.close()
         return None
 

@@ -52,12 +52,12 @@ class Identity:
         self.peer_id = base58.b58encode(_PUBLIC_PREFIX + self.public_key).decode()
 
     @classmethod
-    def from_seed(cls, seed: bytes) -> "Identity":
+    def from_seed(cls, seed: bytes) -> Identity:
         """Make a key from 32 bytes."""
         return cls(Ed25519PrivateKey.from_private_bytes(seed))
 
     @classmethod
-    def load(cls, path: Path) -> "Identity":
+    def load(cls, path: Path) -> Identity:
         """Read a key file. Raises ConfigError when it is missing, corrupt or readable by others."""
         try:
             data = path.read_bytes()
@@ -79,7 +79,7 @@ class Identity:
             raise ConfigError(f"other users can read the identity {path}. Run: chmod 400 {shlex.quote(str(path))}")
         return identity
 
-    def save(self, path: Path) -> "Identity":
+    def save(self, path: Path) -> Identity:
         """Write the key file, readable by its owner alone. Never overwrites a file."""
         seed = self._key.private_bytes(Encoding.Raw, PrivateFormat.Raw, NoEncryption())
         staged = path.with_name(f".{path.name}.{os.getpid()}")
@@ -94,11 +94,11 @@ class Identity:
         return self
 
     @classmethod
-    def create(cls, path: Path) -> "Identity":
+    def create(cls, path: Path) -> Identity:
         """Make a new key and save it."""
         return cls(Ed25519PrivateKey.generate()).save(path)
 
-    def for_swarm(self, swarm: bytes) -> "Identity":
+    def for_swarm(self, swarm: bytes) -> Identity:
         """Derive this node's key for one swarm. Nobody else can link the two keys."""
         seed = self._key.private_bytes(Encoding.Raw, PrivateFormat.Raw, NoEncryption())
         return Identity.from_seed(blake3(seed + swarm, derive_key_context="p2prl key for a swarm 1").digest())

@@ -38,10 +38,6 @@ OLDEST_MACOS = 14  # for which the pinned torch has wheels
 ROCM_INDEX = "https://download.pytorch.org/whl/rocm7.2"
 GYM = "reasoning-gym"
 COMPILED = "pycosat"  # PyPI has it as source only. reasoning-gym requires it, but uses it for one puzzle
-VLLM = "vllm"
-# These are installed without one of their requirements. vLLM 0.32 bounds transformers by the release of its own day, but
-# passes our tests with the pinned one.
-LEFT_OUT = {GYM: COMPILED, VLLM: "transformers"}
 PIP = (sys.executable, "-P", "-m", "pip", "--disable-pip-version-check")
 PIP_SOURCES = re.compile(r"\.(index-url|extra-index-url|find-links|no-index)=")
 BASE_CHECK = "import p2prl.network.libp2p.transport, torch, transformers"  # `import hivemind` fails with newer torch
@@ -191,13 +187,10 @@ def install(extras: Sequence[str]) -> None:
             pin = _pin("torch") + ("+cpu" if build == "cpu" and not index else "")  # PyPI's own is for NVIDIA
             installer.install("torch", *deps_flags, *source, pin, replace=bool(installed_version("torch")))
             requirements.append("torch")
-        for package in [spec for spec in requirements if _name(spec) in LEFT_OUT]:
-            name = _name(package)
-            installer.install(name, *lock, "--no-deps", package)
+        for package in [spec for spec in requirements if _name(spec) == GYM]:
+            installer.install(GYM, *lock, "--no-deps", package)
             requirements.remove(package)
-            requirements += [
-                spec for spec in _requires(name) if "extra ==" not in spec and _name(spec) != LEFT_OUT[name]
-            ]
+            requirements += [spec for spec in _requires(GYM) if "extra ==" not in spec and _name(spec) != COMPILED]
         if CHECKOUT or requirements:
             installer.install(
                 "the required packages", *lock, *(["-e", str(CHECKOUT)] if CHECKOUT else []), *requirements
@@ -355,7 +348,7 @@ def _output(*command: str) -> str:
     """Return what a command prints, "" where it fails."""
     try:
         return subprocess.run(command, capture_output=True, text=True, check=True, timeout=300).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
 
 

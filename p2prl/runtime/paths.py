@@ -79,7 +79,7 @@ class Home:
     branch: Path | None = None  # the folder of a dropped branch, which then stands for `weights`
 
     @classmethod
-    def locate(cls, home: str | os.PathLike | None = None) -> "Home":
+    def locate(cls, home: str | os.PathLike | None = None) -> Home:
         """Return the home at `home`, else at P2PRL_HOME, else in the XDG folders."""
         root = home or os.environ.get("P2PRL_HOME")
         if root:
@@ -88,7 +88,7 @@ class Home:
         dirs = platformdirs.PlatformDirs("p2prl", appauthor=False)
         return cls(dirs.user_config_path, dirs.user_state_path, dirs.user_cache_path)
 
-    def of(self, swarm: bytes) -> "Home":
+    def of(self, swarm: bytes) -> Home:
         """Return the same home for one swarm; b"" for all swarms."""
         return replace(self, swarm=swarm.hex()[:16])
 

@@ -71,7 +71,7 @@ def line_of(record: logging.LogRecord) -> LogLine:
 def _message(record: logging.LogRecord) -> str:
     try:
         return record.getMessage()
-    except (TypeError, ValueError):  # a library's format string doesn't fit its arguments
+    except TypeError, ValueError:  # a library's format string doesn't fit its arguments
         return str(record.msg)
 
 

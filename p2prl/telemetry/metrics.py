@@ -6,7 +6,7 @@ never fire; label values come from this file, never from peers or prompts.
 
 import itertools
 import platform
-from typing import Any, TypeVar
+from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
@@ -35,8 +35,6 @@ DIRECTIONS = ("in", "out")
 FRACTIONS = tuple(step / 10 for step in range(11))
 SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 AGES = (0.0, 1.0, 2.0, 3.0, 5.0, 8.0, 13.0, 21.0, 34.0, 55.0, 89.0)  # staleness, in versions
-
-Metric = TypeVar("Metric", Counter, Gauge, Histogram)
 
 
 class Metrics:
@@ -73,7 +71,7 @@ class Metrics:
         known = reason if reason in self._refusals else "other"
         self.admission_groups.labels("quarantined" if known == "quarantined" else "rejected", known).inc()
 
-    def _add(
+    def _add[Metric: (Counter, Gauge, Histogram)](
         self, kind: type[Metric], name: str, text: str, buckets: tuple[float, ...] = (), /, **labels: tuple[str, ...]
     ) -> Metric:
         options: dict[str, Any] = {"buckets": buckets} if buckets else {}

@@ -43,7 +43,7 @@ class Rows:
         """Return the images of a micro-batch, which all its rows share."""
         return self.images.get(int(self.batch.group[picked[0]]), ()) if self.images else ()
 
-    def by_images(self) -> list["Rows"]:
+    def by_images(self) -> list[Rows]:
         """Split the rows into those that may share a micro-batch: a group with images, or all those without."""
         if not self.images:
             return [self]
@@ -52,7 +52,7 @@ class Rows:
         with_images = group[has_images & self.batch.live].unique()
         return [self.only(~has_images), *(self.only(group == name) for name in with_images)]
 
-    def only(self, chosen: Tensor) -> "Rows":
+    def only(self, chosen: Tensor) -> Rows:
         """Return the rows without the completions that are not `chosen` (bool [B]); statistics are still those of all."""
         return replace(self, batch=replace(self.batch, mask=self.batch.mask & chosen[:, None]))
 

@@ -48,7 +48,7 @@ class PartialGradient:
     # Each pair is a group's index in the step, and a log importance ratio.
     log_ratios: tuple[tuple[int, float], ...] = ()
     lowest: tuple[float, ...] = ()  # This has each group's lowest reward.
-    idle: "PartialGradient | None" = None  # This is the `summary` of the groups that got no pass.
+    idle: PartialGradient | None = None  # This is the `summary` of the groups that got no pass.
     signal: float = 0.0  # See `automatic_rate.Evidence`.
     # A sum of sparsified gradients has this estimate of the L1 norm that it would have had otherwise; 0.0 if there is none.
     dense_l1: float | None = None

@@ -61,7 +61,7 @@ class OldWeights:
         available.sort(key=lambda candidate: (candidate.hash != version.hash, abs(candidate.step - version.step)))
         return next(filter(self._is_intact, available))
 
-    def visit(self, versions: Iterable[Version]) -> Generator[Version, None, None]:
+    def visit(self, versions: Iterable[Version]) -> Generator[Version]:
         """Yield each version while the policy has its weights. The caller must close the generator."""
         policy = self._policy
         wanted = dict.fromkeys(versions)

@@ -20,7 +20,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 
@@ -55,7 +54,6 @@ from p2prl.trainer.protocol import Note, has_later_checkpoint
 from p2prl.trainer.server import RequestServer
 from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 
-T = TypeVar("T")
 MANY_CLIPPED = 0.5  # The log gets a note if more than this share of the fresh completions is clipped.
 STEPS_BETWEEN_CLIP_NOTES = 100
 
@@ -362,7 +360,7 @@ class Trainer(RequestServer):
                 state_hash = policy.write_weights(snapshot, fill_state)
             if policy.ranks.count == 1:
                 self._snapshot = map_state(snapshot)
-        except (P2prlError, OSError, MemoryError, torch.AcceleratorError):
+        except P2prlError, OSError, MemoryError, torch.AcceleratorError:
             raise
         except Exception as error:
             # This must not look like a fault of the batch, after which the weights are unchanged.
@@ -375,7 +373,7 @@ class Trainer(RequestServer):
         self.micro_batch_size.worked()
         return partial_grad
 
-    def _within_limit(self, compute: Callable[[Policy, Rows, Recipe], T], rows: Rows, recipe: Recipe) -> T:
+    def _within_limit[T](self, compute: Callable[[Policy, Rows, Recipe], T], rows: Rows, recipe: Recipe) -> T:
         policy = self._policy
         longest = rows.ids.shape[1]
         best = max(self._best_tokens, longest) if self._has_memory_limit else self._best_tokens
@@ -393,7 +391,7 @@ class Trainer(RequestServer):
             partial_grad, gradient=[self.ranks.keep_on_rank_zero(self.ranks.whole(own, shape)) for own, shape in shards]
         )
 
-    def _retry_on_oom(self, run: Callable[[Recipe], T]) -> T:
+    def _retry_on_oom[T](self, run: Callable[[Recipe], T]) -> T:
         """Call `run` with a recipe whose `micro_batch_tokens` is halved until it fits into memory.
 
         Several ranks can't continue after one ran out of memory: they restart, with the smaller size remembered. So does

@@ -54,7 +54,7 @@ class Trust:
         self.rewards = RewardEvidence(recipe)
         self.counters = CounterCheck()
 
-    def standing(self, peer: str) -> "Standing":
+    def standing(self, peer: str) -> Standing:
         return Standing(self, peer)
 
     def limit_key(self, peer: str) -> str:

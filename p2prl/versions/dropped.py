@@ -150,5 +150,5 @@ class DroppedBranches:
 def _read_record(folder: Path) -> DroppedBranch | None:
     try:
         return msgspec.json.decode((folder / RECORD).read_bytes(), type=DroppedBranch)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None

@@ -40,7 +40,7 @@ def _restore_manifests(context: NodeContext, versions: Versions) -> int:
             if signed.id != manifest_id:
                 continue
             versions.restore_manifest(manifest_id, signed.record, data, ancestors.get(manifest_id, b""))
-        except (WrongSwarm, MissingParent):
+        except WrongSwarm, MissingParent:
             continue  # it is another recipe's, or its parent is gone: fetched again when needed
         except PeerError:
             num_unread += 1

@@ -283,7 +283,7 @@ def _hashed_files(folder: Path) -> Iterable[tuple[Hash, int]]:
         if len(path.name) == _NAME_CHARS and path.name.startswith(path.parent.name):
             try:
                 yield bytes.fromhex(path.name), path.stat().st_size
-            except (ValueError, FileNotFoundError):  # not our file, or just deleted
+            except ValueError, FileNotFoundError:  # not our file, or just deleted
                 continue
 
 

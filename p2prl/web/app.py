@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 from sse_starlette.event import ServerSentEvent
@@ -69,8 +69,6 @@ MAX_BODY_BYTES = 16 * 2**10
 MAX_STREAMS = 8
 SEND_TIMEOUT_S = 10.0  # an event subscriber that stalls this long is dropped
 Handler = Callable[[Request], Awaitable[Response]]
-Fields = TypeVar("Fields", bound=msgspec.Struct)
-Body = TypeVar("Body")
 
 
 class Commands(Protocol):
@@ -320,14 +318,14 @@ def reply(read: Callable[..., object], query: type[msgspec.Struct] | None = None
     return handler
 
 
-def _query(texts: Mapping[str, str], kind: type[Fields]) -> Fields:
+def _query[Fields: msgspec.Struct](texts: Mapping[str, str], kind: type[Fields]) -> Fields:
     try:
         return msgspec.convert({name: text for name, text in texts.items() if text}, kind, strict=False)
     except msgspec.ValidationError as error:
         raise ApiError(400, "bad_value", f"wrong query: {error}") from None
 
 
-async def _body(request: Request, kind: type[Body]) -> Body:
+async def _body[Body](request: Request, kind: type[Body]) -> Body:
     """Decode the JSON body. An empty one counts as {}."""
     data = bytearray()
     async for chunk in request.stream():

@@ -56,7 +56,7 @@ def check(words: list[str]) -> None:
 def parse(command: click.Command, name: str, words: list[str], parent: click.Context | None) -> None:
     try:
         ctx = command.make_context(name, list(words), parent=parent)
-    except (click.MissingParameter, click.exceptions.NoArgsIsHelpError, click.exceptions.Exit):
+    except click.MissingParameter, click.exceptions.NoArgsIsHelpError, click.exceptions.Exit:
         return  # a command that is only named, or --help
     if isinstance(command, click.Group) and (left := [*ctx._protected_args, *ctx.args]):
         _, chosen, rest = command.resolve_command(ctx, left)

@@ -69,7 +69,7 @@ class Siege:
         if learners:
             self.sign(add=[self.places[number].peer for number in learners], until=self.clock.unix() + TIME_S)
 
-    async def __aenter__(self) -> "Siege":
+    async def __aenter__(self) -> Siege:
         for number in range(len(self.places)):
             self.start(number)
         await self.until(lambda: all(life.stores.versions.head.step > 1 for life in self.lives), 60)

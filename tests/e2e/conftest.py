@@ -38,7 +38,7 @@ class Running:
 
     def start(
         self, *args: str, recipe: str | None = None, launcher: Sequence[str] = (sys.executable, "-m", "p2prl")
-    ) -> "Running":
+    ) -> Running:
         """`launcher` comes before the arguments of `p2prl`: a skewed clock, another network namespace."""
         if recipe is None:
             recipe = default_recipe(self._log_file.parent)
@@ -47,7 +47,7 @@ class Running:
             command += ["--set", value]
         return self.launch([*command, *args])
 
-    def launch(self, command: Sequence[str], environ: dict[str, str] | None = None) -> "Running":
+    def launch(self, command: Sequence[str], environ: dict[str, str] | None = None) -> Running:
         self.home.mkdir(exist_ok=True)
         with self._log_file.open("ab") as log:
             self.process = subprocess.Popen(
@@ -62,7 +62,7 @@ class Running:
     def status(self) -> dict[str, Any]:
         try:
             return json.loads(Daemon.find(Home.locate(self.home)).get("/api/v1/status"))
-        except (P2prlError, OSError):
+        except P2prlError, OSError:
             return {}
 
     def health(self) -> dict[str, dict[str, str]]:

@@ -84,12 +84,12 @@ def _limit(process: psutil.Process) -> None:
     try:
         held = process.memory_info().vms
         resource.prlimit(process.pid, resource.RLIMIT_AS, (held, resource.RLIM_INFINITY))
-    except (ProcessLookupError, psutil.NoSuchProcess):
+    except ProcessLookupError, psutil.NoSuchProcess:
         return
 
 
 def _runs(process: psutil.Process, module: str) -> bool:
     try:
         return any(module in part for part in process.cmdline())
-    except (psutil.NoSuchProcess, psutil.ZombieProcess):
+    except psutil.NoSuchProcess, psutil.ZombieProcess:
         return False

@@ -47,7 +47,7 @@ def shaped_like(old, new):
     if isinstance(old, dict) and isinstance(new, dict):
         return {key: shaped_like(old[key], new[key]) for key in old.keys() & new.keys()}
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        return list(map(shaped_like, old, new))
+        return list(map(shaped_like, old, new, strict=True))
     return new
 
 

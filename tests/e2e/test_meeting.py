@@ -55,7 +55,7 @@ class Member:
         assert done.returncode == 0, done.stderr
         return done
 
-    def run(self, recipe: str | None, *args: str, program: tuple[str, ...] = P2PRL, host: str = "auto") -> "Member":
+    def run(self, recipe: str | None, *args: str, program: tuple[str, ...] = P2PRL, host: str = "auto") -> Member:
         self.node.start("--set", f"swarm.host={host}", *args, recipe=recipe, launcher=(*self.site.launcher, *program))
         return self
 

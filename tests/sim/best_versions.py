@@ -37,7 +37,7 @@ def weights_before(swarm: Swarm, version: Version) -> set[bytes]:
 def false_export(swarm: Swarm, versions: StoredVersions) -> str:
     try:
         best = versions.version(versions.best()[0])
-    except (ConfigError, StoreError):  # It would export nothing.
+    except ConfigError, StoreError:  # It would export nothing.
         return ""
     return "" if best.hash in weights_before(swarm, versions.head) else f"would export {best} under {versions.head}"
 

@@ -128,7 +128,7 @@ class Place:
     def address(self) -> str:
         return address_of(self.peer)
 
-    def totals(self) -> "Totals":
+    def totals(self) -> Totals:
         """Over all lives."""
         return self.past if self.life is None else self.past.plus(self.life.stores)
 
@@ -147,7 +147,7 @@ class Totals:
     refused: tuple[tuple[str, int], ...] = ()
     sent: tuple[tuple[str, int], ...] = ()
 
-    def plus(self, stores: Stores) -> "Totals":
+    def plus(self, stores: Stores) -> Totals:
         counts = stores.groups.outbox.counts
         return Totals(
             self.made + counts.groups,

@@ -12,7 +12,7 @@ import asyncio
 import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -35,7 +35,6 @@ from tests.sim.event_loop import context_of, is_asleep, release
 SHARED = "p2prl/"
 MAX_TAIL_S = 8.0
 FRAME_BYTES = 16 * 2**10  # that the streams on a link send in turn
-T = TypeVar("T")
 Observer = Callable[[float, str, str, str, str], None]
 
 
@@ -74,7 +73,7 @@ class MemoryNetwork:
         self.stands_for: dict[str, float] = {}  # by a stream's method: the bytes on a link for each of its bytes
         self._wires = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)  # by peer and direction
 
-    def transport(self, peer_id: str, swarm: bytes = b"") -> "MemoryTransport":
+    def transport(self, peer_id: str, swarm: bytes = b"") -> MemoryTransport:
         """A new node, or after `crash` (or `stop`) the next life of one, without handlers. It is not started."""
         old = self._nodes.get(peer_id)
         if old is not None and old.is_up:
@@ -126,12 +125,12 @@ class MemoryNetwork:
 
     # -- for transports ---------------------------------------------------------------------------------------------
 
-    def node(self, peer_id: str) -> "MemoryTransport | None":
+    def node(self, peer_id: str) -> MemoryTransport | None:
         """Return the node if it is up."""
         node = self._nodes.get(peer_id)
         return node if node is not None and node.is_up else None
 
-    def up(self) -> list["MemoryTransport"]:
+    def up(self) -> list[MemoryTransport]:
         """Nodes that are up, in the order of their peer ids."""
         return [node for node in self._nodes.values() if node.is_up]
 
@@ -139,7 +138,7 @@ class MemoryNetwork:
         """Whether nothing passes from `one` to `other`."""
         return bool(self._walls) and any(one in senders and other in receivers for senders, receivers in self._walls)
 
-    def reaches(self, one: "MemoryTransport", other: "MemoryTransport") -> bool:
+    def reaches(self, one: MemoryTransport, other: MemoryTransport) -> bool:
         return one.is_up and other.is_up and one.island == other.island and not self.walled(one.peer_id, other.peer_id)
 
     def new_island(self) -> int:
@@ -295,7 +294,7 @@ class MemoryTransport:
     def subscribe(self, topic: str, handler: TopicHandler) -> None:
         self._topics[topic] = handler
 
-    def _hear(self, source: "MemoryTransport", topic: str, data: bytes) -> None:
+    def _hear(self, source: MemoryTransport, topic: str, data: bytes) -> None:
         # A message already on its way survives its sender, not a wall or its receiver.
         if not self.is_up or self._network.walled(source.peer_id, self.peer_id):
             return
@@ -327,7 +326,7 @@ class MemoryTransport:
 
     async def stream(
         self, peer: str, method: str, body: bytes, *, item_timeout_s: float = 10.0, max_bytes: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         wire.encode_request(method, body)  # checks the sizes
         loop = asyncio.get_running_loop()
         target = await self._reach(peer, method, len(body), loop.time() + item_timeout_s)
@@ -396,10 +395,10 @@ class MemoryTransport:
         for handler in self._state_handlers:
             handler(is_up)
 
-    def _others(self) -> list["MemoryTransport"]:
+    def _others(self) -> list[MemoryTransport]:
         return [node for node in self._network.up() if node is not self and self._network.reaches(self, node)]
 
-    async def _reach(self, peer: str, method: str, num_bytes: int, deadline: float) -> "MemoryTransport":
+    async def _reach(self, peer: str, method: str, num_bytes: int, deadline: float) -> MemoryTransport:
         """Carry the request to its target. Raises Unreachable."""
         if not self.is_up:
             raise Unreachable("our own network is down", peer=peer)
@@ -426,7 +425,7 @@ class MemoryTransport:
 
     async def _travel(
         self,
-        target: "MemoryTransport",
+        target: MemoryTransport,
         num_bytes: int,
         method: str,
         deadline: float,
@@ -450,8 +449,8 @@ class MemoryTransport:
         if walled or latency_s > left_s:
             raise Unreachable(f"no reply to {method} in time", peer=target.peer_id)
 
-    async def _result(
-        self, target: "MemoryTransport", work: Awaitable[T], method: str, deadline: float, *, started: bool = False
+    async def _result[T](
+        self, target: MemoryTransport, work: Awaitable[T], method: str, deadline: float, *, started: bool = False
     ) -> T:
         """Run `work` as the target's task: it ends with the target, with us, or at the deadline."""
         peer = target.peer_id
@@ -478,7 +477,7 @@ class MemoryTransport:
         return task.result()
 
 
-async def _awaited(work: Awaitable[T]) -> T:
+async def _awaited[T](work: Awaitable[T]) -> T:
     return await work
 
 

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from blake3 import blake3
@@ -52,13 +52,12 @@ FORWARD_SHARE = 1 / 3  # of the time to train on the same tokens
 GRADIENT_SHARE = 3 / 4  # of `Pace.step_s`, which a committee can share
 OWN_FAULT = "this machine fails"  # in the messages of errors that an `OwnFault` causes
 _WRONG = bytes(32)  # stands for the groups in a wrong gradient
-T = TypeVar("T")
 
 
 class ScriptedChild:
     """Implements `node.ports.ChildPort`. `open` makes what answers, anew with each start."""
 
-    def __init__(self, name: str, open: Callable[[Any], "Script"]) -> None:
+    def __init__(self, name: str, open: Callable[[Any], Script]) -> None:
         self._name, self.open = name, open
         self._script: Script | None = None
         self._ids = itertools.count()
@@ -554,6 +553,6 @@ class ScriptedEnvironment:
         pass
 
 
-def _unlimited(work: Callable[[], T]) -> T:
+def _unlimited[T](work: Callable[[], T]) -> T:
     """Our own environment needs no guard."""
     return work()

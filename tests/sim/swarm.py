@@ -15,7 +15,6 @@ import tempfile
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 from unittest import mock
 
 from blake3 import blake3
@@ -74,7 +73,6 @@ RARE_POLLS = {
     "p2prl.groups.exchange.TICK_S": 1.0,
     "p2prl.leadership.store.TICK_S": 1.0,
 }
-T = TypeVar("T")
 Watch = Callable[[float, Sequence[Place]], None]  # called with the time and all nodes, every SAMPLE_S
 
 
@@ -91,7 +89,7 @@ def run(scenario: Scenario, watch: Watch | None = None) -> Trace:
         gc.set_threshold(*thresholds)
 
 
-def play(scenario: Scenario, program: Callable[["Swarm"], Awaitable[T]]) -> T:
+def play[T](scenario: Scenario, program: Callable[[Swarm], Awaitable[T]]) -> T:
     """Run `program` while the scenario goes on, in virtual time. The scenario's `duration_s` is the limit for both."""
 
     async def both(folder: Path) -> T:

@@ -91,7 +91,7 @@ def demo(
     echo(json.dumps(summary) if as_json else "\n".join((*snapshot.learners, summary_text(summary))))
 
 
-def why_unfinished(snapshot: Snapshot, failover: "Failover", death: "MemberDeath", limit_s: float) -> str:
+def why_unfinished(snapshot: Snapshot, failover: Failover, death: MemberDeath, limit_s: float) -> str:
     if snapshot.reward < snapshot.target:
         return (
             f"the mean reward is {snapshot.reward:.2f} after {limit_s:.0f} s, the target is {snapshot.target}. Allow "
@@ -106,9 +106,7 @@ def why_unfinished(snapshot: Snapshot, failover: "Failover", death: "MemberDeath
     return f"the target is reached, but after {limit_s:.0f} s {missing}. Allow more time with --limit"
 
 
-def watch(
-    swarm: DemoNodes, failover: "Failover", death: "MemberDeath", view: View, target: float
-) -> Iterator[Snapshot]:
+def watch(swarm: DemoNodes, failover: Failover, death: MemberDeath, view: View, target: float) -> Iterator[Snapshot]:
     """Start the swarm, then show it twice a second."""
     started = time.monotonic()
     swarm.start()

@@ -63,7 +63,7 @@ class DemoNode:
             daemon = Daemon.find(self.home)
             if daemon.pid == self.process.pid:
                 self.status = daemon.read("/api/v1/status", Status)
-        except (OSError, P2prlError):
+        except OSError, P2prlError:
             return  # still starting, or too busy to answer
 
     def kill(self) -> None:
@@ -150,7 +150,7 @@ class DemoNodes:
                 daemon = Daemon.find(self.nodes[0].home)
                 self._page = f"{daemon.url}/login#{json.loads(daemon.post('/api/v1/login-code'))['code']}"
                 self._new_login_at = time.monotonic() + NEW_LOGIN_S
-            except (OSError, P2prlError):
+            except OSError, P2prlError:
                 return self._page  # the node may just have been killed
         return self._page
 

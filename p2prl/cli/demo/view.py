@@ -114,7 +114,7 @@ def open_view() -> View:
     return LiveTable() if sys.stderr.isatty() else Lines()
 
 
-def table_of(snapshot: Snapshot) -> "Table":
+def table_of(snapshot: Snapshot) -> Table:
     """Return the reward on its way to the target, then a row for each node."""
     from rich.markup import escape
     from rich.table import Table

@@ -75,6 +75,6 @@ def answers(
 def title_of(group: TrainedSample) -> str:
     try:
         at = datetime.fromtimestamp(group.at).strftime("%Y-%m-%d %H:%M")
-    except (ValueError, OverflowError, OSError):  # a worker's clock may say anything
+    except ValueError, OverflowError, OSError:  # a worker's clock may say anything
         at = "?"
     return f"version {group.version}, by {group.name}, {at}"

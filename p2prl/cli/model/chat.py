@@ -114,9 +114,7 @@ def chat(
             runner.run(engine.stop())
 
 
-def _engine(
-    home: "Home", recipe: "Recipe", settings: "NodeConfig", child_log: IO[bytes], is_greedy: bool
-) -> "EngineClient":
+def _engine(home: Home, recipe: Recipe, settings: NodeConfig, child_log: IO[bytes], is_greedy: bool) -> EngineClient:
     from p2prl.operations.standalone_rollouts import greedy
     from p2prl.planning.resources import child_threads
     from p2prl.rollout.engine_client import EngineClient, engine_child
@@ -140,15 +138,15 @@ class _Log:
 
 def _talk(
     runner: asyncio.Runner,
-    engine: "EngineClient",
-    tokenizer: "Tokenizer",
-    version: "Version",
+    engine: EngineClient,
+    tokenizer: Tokenizer,
+    version: Version,
     keeps_history: bool = True,
     preamble: tuple[dict[str, str], ...] = (),
-    tools: "ToolChat | None" = None,
+    tools: ToolChat | None = None,
     max_turns: int = 1,
     readable: Callable[[str], str] = str,
-    images: "tuple[Pixels, ...]" = (),
+    images: tuple[Pixels, ...] = (),
 ) -> None:
     """Reply to each input line. `preamble` is the recipe's system prompt and few-shot turns.
 

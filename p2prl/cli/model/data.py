@@ -78,7 +78,7 @@ def export(ctx: click.Context, file: Path, run: str, as_json: bool) -> None:
         echo(f"{num_missing} of the swarm's {versions.head.step} steps are not in it: {WHY_MISSING}", err=True)
 
 
-def no_archive(versions: "StoredVersions") -> str:
+def no_archive(versions: StoredVersions) -> str:
     """Return the error message for a swarm whose rollouts weren't archived."""
     others = versions.home.archive.parent
     elsewhere = ". There are rollouts of another swarm: name its recipe with --recipe" if others.is_dir() else ""
@@ -88,9 +88,7 @@ def no_archive(versions: "StoredVersions") -> str:
     )
 
 
-def write_parquet(
-    file: Path, steps: Iterator[tuple[Version, StepInput]], versions: "StoredVersions"
-) -> tuple[int, int]:
+def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versions: StoredVersions) -> tuple[int, int]:
     """Write the table atomically, in row groups. Return the numbers of steps and rows."""
     try:
         import pyarrow
@@ -142,7 +140,7 @@ def _schema(pa: Any) -> Any:
     return pa.schema(columns)
 
 
-def rows_of(version: Version, step: StepInput, tokenizer: "Tokenizer") -> Iterator[dict[str, Any]]:
+def rows_of(version: Version, step: StepInput, tokenizer: Tokenizer) -> Iterator[dict[str, Any]]:
     """Yield the row of each completion of a step."""
     import numpy
 

@@ -150,7 +150,7 @@ def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> No
         echo(f"To delete all weights of another recipe: {versions.home.command} weights gc --forget SWARM")
 
 
-def _show_account(account: "DiskAccount", limit_bytes: int) -> None:
+def _show_account(account: DiskAccount, limit_bytes: int) -> None:
     from p2prl.node.storage.account import KINDS, OUTSIDE_LIMIT
 
     echo(
@@ -169,7 +169,7 @@ def _describe_other(home: Home, folders: dict[Path, int]) -> str:
     where = f"{size(sum(folders.values()))} in {' and '.join(map(str, folders))}"
     try:
         other = read_versions(home, str(home.recipe_file))
-    except (ConfigError, StoreError):
+    except ConfigError, StoreError:
         export = f"{home.command} export DIR --recipe FILE"
         return f"trained weights of another recipe or an older release, {where}; to save them: {export}"
     return (
@@ -280,13 +280,13 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, forget: str | None, as_j
 # -- the home -------------------------------------------------------------------------------------------------------
 
 
-def _versions(ctx: click.Context) -> "StoredVersions":
+def _versions(ctx: click.Context) -> StoredVersions:
     from p2prl.node.storage.stored_versions import read_versions
 
     return read_versions(home_of(ctx), ctx.meta.get(NAMED_RUN) or "")
 
 
-def _store(home: Home) -> "WeightStore":
+def _store(home: Home) -> WeightStore:
     from p2prl.versions.weight_files import WeightStore
 
     store = WeightStore(home.states, home.blobs)
@@ -319,7 +319,7 @@ def _limit_bytes(home: Home) -> int:
     return config.load(home.config_file, os.environ)[0].storage.cache
 
 
-def _disk_report(versions: "StoredVersions", store: "WeightStore") -> "DiskReport":
+def _disk_report(versions: StoredVersions, store: WeightStore) -> DiskReport:
     from p2prl.core.roster import Rosters
     from p2prl.runtime.clock import SystemClock
     from p2prl.versions.chain.retention import RetentionRules
@@ -361,7 +361,7 @@ def _locked(home: Home) -> Iterator[None]:
         ) from None
 
 
-def _row(stored: "VersionFiles") -> dict[str, object]:
+def _row(stored: VersionFiles) -> dict[str, object]:
     contents = [
         {"kind": part.kind, "base_step": part.base_step, "bytes": part.num_bytes, "held": part.is_held}
         for part in stored.parts

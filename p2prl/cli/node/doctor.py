@@ -73,10 +73,7 @@ def doctor(ctx: click.Context, check: bool, as_json: bool) -> None:
 
 
 def _python() -> Check:
-    text = f"{platform.python_version()} on {platform.system()} {platform.machine()}"
-    if (3, 11) <= sys.version_info[:2] <= (3, 14):
-        return Check(name="python", message=text)
-    return Check(level="fail", name="python", message=text, fix="Use Python 3.11 to 3.14")
+    return Check(name="python", message=f"{platform.python_version()} on {platform.system()} {platform.machine()}")
 
 
 def _packages() -> Check:

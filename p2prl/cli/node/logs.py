@@ -64,5 +64,5 @@ def seconds_of(text: str) -> float:
     """10m -> 600; "" -> 0 (any time)."""
     try:
         return float(text[:-1]) * UNITS[text[-1]] if text else 0.0
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise click.BadParameter(f"{text!r} is not like 30s, 10m, 2h or 1d", param_hint="--since") from None

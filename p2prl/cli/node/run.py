@@ -129,7 +129,7 @@ def run(
             rank.dismiss()  # tell the other ranks to exit
 
 
-def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None) -> None:
+def _settle_reward_code(home: Home, setup: Setup, name: str, flag: bool | None) -> None:
     """Decide whether this node may run the recipe's reward code, asking the owner if need be. `flag` is --trust-code."""
     from p2prl.cli.swarm.consent import is_interactive
     from p2prl.founder_code.consent import may_score
@@ -163,7 +163,7 @@ def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None
         )
 
 
-def _is_volunteer(home: Home, setup: "Setup") -> bool:
+def _is_volunteer(home: Home, setup: Setup) -> bool:
     """Whether the swarm is public, and nothing suggests that this node is one of its learners."""
     from p2prl.core.roster import Rosters
     from p2prl.core.runs import last_run
@@ -192,7 +192,7 @@ class _Runner:
         self._has_started = False  # the current node
         self._is_stopped = False  # by a signal
 
-    def run(self, setup: "Setup") -> None:
+    def run(self, setup: Setup) -> None:
         while True:
             self._has_started = False
             try:
@@ -206,7 +206,7 @@ class _Runner:
             del node
             gc.collect()  # its objects form cycles, and are too old for the frequent collections
 
-    def _next(self, setup: "Setup", node: "Node") -> "Setup":
+    def _next(self, setup: Setup, node: Node) -> Setup:
         """Return the setup of the next node: for a successor, or for the swarm that the owner chose on the web page."""
         from p2prl.cli.swarm.join import set_up
         from p2prl.node.node import known_addresses
@@ -228,7 +228,7 @@ class _Runner:
             echo(f"can't join that swarm: {error}. The node goes on with the one before", err=True)
             return setup
 
-    def _chosen(self, setup: "Setup") -> "Setup":
+    def _chosen(self, setup: Setup) -> Setup:
         """Return the setup for the recipe that the home has chosen in this lineage."""
         from p2prl import config
         from p2prl.cli.swarm.join import Setup
@@ -239,7 +239,7 @@ class _Runner:
         recipe, text = Lineage(setup.recipe, self._home).chosen() or (setup.recipe, setup.text)
         return Setup(settings, origins, recipe, text)
 
-    def _fall_back(self, setup: "Setup", error: P2prlError) -> "Setup":
+    def _fall_back(self, setup: Setup, error: P2prlError) -> Setup:
         """After a successor failed to start, return to the recipe that ran before it. Raises any other `error` again."""
         from p2prl.core.lineage import Lineage
         from p2prl.core.runs import last_run
@@ -258,7 +258,7 @@ class _Runner:
         Lineage(before[0], self._home).choose(before[0].swarm_id, by_owner=False)
         return setup._replace(recipe=before[0], text=before[1])
 
-    async def _serve(self, setup: "Setup") -> "Node":
+    async def _serve(self, setup: Setup) -> Node:
         """Run a node to its end."""
         from p2prl.cli.swarm.join import check_swarm, list_swarms, search_swarms
         from p2prl.node.node import open_node
@@ -310,7 +310,7 @@ class _Runner:
             raise click.exceptions.Exit(INTERRUPTED)  # work in progress was given up
         return node
 
-    def _on_started(self, setup: "Setup", node: "Node") -> None:
+    def _on_started(self, setup: Setup, node: Node) -> None:
         from p2prl.core.runs import remember_run
         from p2prl.node.startup.inheritance import delete_earlier_weights
 
@@ -323,7 +323,7 @@ class _Runner:
             context.log.info(text, swarm=earlier.swarm_id.hex()[:8])
 
 
-def _introduce(home: Home, node: "Node") -> None:
+def _introduce(home: Home, node: Node) -> None:
     from p2prl.cli.recipe.plan import sharing_text, short_text
     from p2prl.cli.swarm.founder import describe_learners
     from p2prl.peers.invites import is_guest
@@ -379,7 +379,7 @@ def _ending_with_parent(pipe: int, home: Home) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
-def _on_parent_pipe(loop: asyncio.AbstractEventLoop, pipe: int, node: "Node") -> None:
+def _on_parent_pipe(loop: asyncio.AbstractEventLoop, pipe: int, node: Node) -> None:
     if not os.read(pipe, 1):
         loop.remove_reader(pipe)
         node.stop(0.0)

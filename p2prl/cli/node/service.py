@@ -107,7 +107,7 @@ def remove(ctx: click.Context) -> None:
     echo(f"Removed {manager.file}. The node no longer starts by itself.{remaining_advice}")
 
 
-def wait_for_node(home: Home, manager: "Manager") -> bool:
+def wait_for_node(home: Home, manager: Manager) -> bool:
     """Return whether the node responds in time. If it exited for good, remove the service and raise with its output."""
     deadline = time.monotonic() + START_S
     while True:
@@ -151,7 +151,7 @@ def reward_variables(home: Home) -> dict[str, str]:
     return {name: os.environ[name] for name in names if name in os.environ}
 
 
-def manager_of(home: Home) -> "Manager":
+def manager_of(home: Home) -> Manager:
     # A node with its own --home (data directory) gets a service name of its own.
     name = "p2prl" if not home.options else f"p2prl-{blake2b(os.fsencode(home.state), digest_size=4).hexdigest()}"
     if sys.platform == "darwin":

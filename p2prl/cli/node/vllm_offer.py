@@ -51,5 +51,5 @@ def _would_use_vllm(recipe: Recipe, home: Home, settings: NodeConfig) -> bool:
     wish = Wish(dtype=settings.rollout.dtype, group_size=sampling.group_size, max_new_tokens=sampling.max_new_tokens)
     try:
         return decide(wish, machine, model_of(find_shape(recipe.model.source, home.models))).engine == "vllm"
-    except (ConfigError, HubUnreachable):  # the node's start will explain it
+    except ConfigError, HubUnreachable:  # the node's start will explain it
         return False

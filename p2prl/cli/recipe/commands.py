@@ -160,7 +160,7 @@ def demonstrations(ctx: click.Context, name: str, trust_code: bool | None, as_js
         echo(escape("\n".join(filter(None, lines)), keep="\n\t"))
 
 
-def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready") -> "ModelProbe":
+def _probe(recipe: Recipe, home: Home, model: PreparedModel, ready: Ready) -> ModelProbe:
     """Compare the engine's and the trainer's log-probs with plain transformers. `ready` has the tokenizer's special ids."""
     from p2prl import config as configs
     from p2prl.operations.checks.model_probe import probe_model
@@ -169,12 +169,12 @@ def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready
     return asyncio.run(probe_model(recipe, home, settings, model, ready.stop_ids, ready.pad_id, Terminal()))
 
 
-def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
+def _find(ctx: click.Context, name: str) -> tuple[Recipe, str]:
 
     return choose_recipe(home_of(ctx), name)
 
 
-def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
+def _warnings(loaded: Recipe, home: Home) -> list[str]:
     """Return warnings about settings that may not work on other machines, or that train poorly."""
     from p2prl.models.lora_rule import targets_warning
 
@@ -201,7 +201,7 @@ def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
     return warnings
 
 
-def _explained(recipe: "Recipe", values: dict[str, Any], sources: dict[str, str]) -> str:
+def _explained(recipe: Recipe, values: dict[str, Any], sources: dict[str, str]) -> str:
     """Return the values as TOML, with each key's source and description as a trailing comment."""
     import tomlkit
     from tomlkit.items import AoT, Table

@@ -180,7 +180,7 @@ def _show_recipe(
         ctx.exit(1)
 
 
-def check_text(reply: "CheckReply") -> str:
+def check_text(reply: CheckReply) -> str:
     reference_text = "none is known" if reply.reference < 0 else f"{reply.reference:.3f} on average"
     reference_text += f", in up to {reply.num_turns} turns" if reply.num_turns > 1 else ""
     counts = "  ".join(f"{number} from {name}" for name, number in sorted(reply.members.items()))
@@ -240,7 +240,7 @@ def parse_params(assignments: Sequence[str]) -> dict[str, Any]:
     return params
 
 
-def _spec(ctx: click.Context, name: str, assignments: Sequence[str]) -> "Spec":
+def _spec(ctx: click.Context, name: str, assignments: Sequence[str]) -> Spec:
     from p2prl.environments.spec import Member, Spec
 
     params = checked_params(parse_params(assignments))

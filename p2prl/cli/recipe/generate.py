@@ -99,7 +99,7 @@ def generate(
     in_json = wants_json(ctx, as_json)
     writer = None
 
-    def count_prompts(group: "DecodedGroup", number: int) -> None:
+    def count_prompts(group: DecodedGroup, number: int) -> None:
         say(f"prompt {number} of {count}" + (f", {len(writer.kept)} kept" if writer else ""))
         if writer:
             writer.check(is_finished=False)
@@ -147,9 +147,7 @@ def _new_file(path: Path) -> Iterator[TextIO]:
             path.unlink()
 
 
-def summary(
-    recipe: "Recipe", rollouts: "StandaloneRollouts", groups: "list[DecodedGroup]", seed: int
-) -> dict[str, Any]:
+def summary(recipe: Recipe, rollouts: StandaloneRollouts, groups: list[DecodedGroup], seed: int) -> dict[str, Any]:
     from p2prl.evaluation import statistics
     from p2prl.evaluation.summary import rewards_by_prompt
 
@@ -202,7 +200,7 @@ def numbered_printer(color: bool | None, count: int) -> Show:
     return lambda group, number: show(group, f"prompt {group.index} ({number} of {count})")
 
 
-def printer(color: bool | None) -> "Callable[[DecodedGroup, str], None]":
+def printer(color: bool | None) -> Callable[[DecodedGroup, str], None]:
     """Return a function that prints a group: a title, the prompt, then each completion under its reward."""
     from rich.console import Console  # some 50 ms
     from rich.padding import Padding
@@ -214,7 +212,7 @@ def printer(color: bool | None) -> "Callable[[DecodedGroup, str], None]":
     def indented(text: str, style: str = "") -> None:
         console.print(Padding(Text(escape(text, keep="\n"), style), (0, 0, 0, 8), expand=False))
 
-    def show(group: "DecodedGroup", title: str) -> None:
+    def show(group: DecodedGroup, title: str) -> None:
         rewards = group.rewards
         mean_text = f"  mean reward {sum(rewards) / len(rewards):.3f}" if rewards else ""
         console.print(f"\n--- {escape(title)}{mean_text}", style="bold")

@@ -110,7 +110,7 @@ def plan(
             echo(_speed_up_text(chosen, speed_up))
 
 
-def plan_text(plan: "MachinePlan") -> str:
+def plan_text(plan: MachinePlan) -> str:
     """Return the plan in full. `no_engine` and `no_learner` are the reasons why the machine can't generate or train."""
     machine = plan.hardware.machine
     engine = plan.engine
@@ -165,7 +165,7 @@ def plan_text(plan: "MachinePlan") -> str:
     return "\n".join(lines)
 
 
-def _footprint_text(plan: "MachinePlan", use: Footprint, as_learner: LearnerFootprint) -> str:
+def _footprint_text(plan: MachinePlan, use: Footprint, as_learner: LearnerFootprint) -> str:
     traffic = use.traffic
     lines = [
         f"a new version is a download of about {size(traffic.pace.version_bytes)}, and of {size(plan.version_bytes)} after "
@@ -184,7 +184,7 @@ def _footprint_text(plan: "MachinePlan", use: Footprint, as_learner: LearnerFoot
     return "\n".join(lines)
 
 
-def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
+def _speed_up_text(recipe: Recipe, speed_up: SpeedUp) -> str:
     from p2prl.operations.speed_up import DOWN_MBIT, UP_MBIT
 
     workers = "1 such worker" if speed_up.num_workers == 1 else f"{speed_up.num_workers:,} such workers"
@@ -223,7 +223,7 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
     return "\n".join(lines)
 
 
-def short_text(plan: "MachinePlan") -> str:
+def short_text(plan: MachinePlan) -> str:
     """Return the plan in a line, for `p2prl run`."""
     engine = plan.no_engine or (f"generates with {plan.engine.engine} in {size(plan.engine_memory.total)} of memory")
     learner = f"can learn, which takes {size(plan.learner_memory.total)}"
@@ -232,7 +232,7 @@ def short_text(plan: "MachinePlan") -> str:
     return f"plan: {engine}; {learner}" + "; these sizes are unsure for this model" * plan.is_unsure
 
 
-def sharing_text(recipe: "Recipe", plan: "MachinePlan", cache_bytes: int) -> str:
+def sharing_text(recipe: Recipe, plan: MachinePlan, cache_bytes: int) -> str:
     """Tell a friend what a place in the committee takes."""
     daily_bytes = learner_footprint(recipe, plan, None, cache_bytes).daily_gradient_bytes
     return (
@@ -261,7 +261,7 @@ def rough_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
 
 
-def table_rows(recipe: "Recipe | None" = None) -> dict[str, tuple["Recipe", "Shape"]]:
+def table_rows(recipe: Recipe | None = None) -> dict[str, tuple[Recipe, Shape]]:
     """Return the models and ways of training that `gpus_table` compares, by their title. By default, recipes are new."""
     from p2prl.models.shape import MODELS, family_shapes
     from p2prl.operations.defaults.typical_recipe import typical_recipe
@@ -281,7 +281,7 @@ def table_rows(recipe: "Recipe | None" = None) -> dict[str, tuple["Recipe", "Sha
     return rows
 
 
-def gpus_table(recipe: "Recipe | None") -> str:
+def gpus_table(recipe: Recipe | None) -> str:
     """Compare models and GPUs in Markdown."""
     from p2prl.operations.defaults.gpus import table_cards
     from p2prl.planning.machine import make_plan
@@ -294,7 +294,7 @@ def gpus_table(recipe: "Recipe | None") -> str:
     return "\n".join(lines)
 
 
-def _cell_text(plan: "MachinePlan") -> str:
+def _cell_text(plan: MachinePlan) -> str:
     if plan.role == "relay":
         return "no"
     work = {"full": f"all, {rough_duration(plan.alone_s)}", "rollout": "rollouts", "learner": "learns"}

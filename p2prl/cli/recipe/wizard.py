@@ -9,7 +9,7 @@ import re
 import shlex
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import click
 
@@ -48,7 +48,6 @@ TAGGED = {  # the default way for the model to mark its final answer
     "extract": "tag",
     "template": "\n{question}\n\nThink step by step, then write the result alone as <answer>...</answer>.",
 }
-T = TypeVar("T")
 
 
 class Choices(NamedTuple):
@@ -84,7 +83,7 @@ def _default_name(task: Task) -> str:
     return re.sub(r"-[0-9a-f]{8}$", "", stem).replace("_", "-")  # without a data file's hash suffix
 
 
-def _ask(text: str, default: str, check: Callable[[str], T]) -> T:
+def _ask[T](text: str, default: str, check: Callable[[str], T]) -> T:
     def checked(typed: str) -> T:
         try:
             return check(typed.strip())
@@ -94,7 +93,7 @@ def _ask(text: str, default: str, check: Callable[[str], T]) -> T:
     return click.prompt(text, default=default, value_proc=checked, err=True)
 
 
-def _list(rows: "tuple[tuple[str, ...], ...]") -> None:
+def _list(rows: tuple[tuple[str, ...], ...]) -> None:
     for number, (text, *notes) in enumerate(rows, 1):
         echo(f"  {number}  {text}{''.join(f'  ({item})' for item in notes)}", err=True)
 

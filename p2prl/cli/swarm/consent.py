@@ -41,7 +41,7 @@ def announce_resource_use(
     try:
         plan = plan_node(settings, recipe, find_shape(recipe.model.source, home.models))
         pace = pace or guessed_pace(plan)
-    except (ConfigError, HubUnreachable):  # such as a founder's own model, which only peers have
+    except ConfigError, HubUnreachable:  # such as a founder's own model, which only peers have
         plan = None
     echo(describe_use(recipe, settings, plan, pace, current), err=True)
     if may_ask and is_interactive():
@@ -61,7 +61,7 @@ def describe_learner_use(recipe: Recipe, home: Home, settings: NodeConfig) -> st
     """Tell a founder what training will take of this machine."""
     try:
         plan = plan_node(settings, recipe, find_shape(recipe.model.source, home.models))
-    except (ConfigError, HubUnreachable):
+    except ConfigError, HubUnreachable:
         return f"To see what training takes of this machine: {home.command} plan {shlex.quote(recipe.name)}"
     if plan.no_learner:
         return f"This machine is too small to train the model: {plan.no_learner}."
@@ -116,7 +116,7 @@ def is_interactive() -> bool:
     """Whether this process is in the foreground of a terminal. One in the background is stopped when it reads."""
     try:
         return sys.stdin.isatty() and sys.stderr.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -32,7 +32,7 @@ ipfs_option = click.option(
 )
 
 
-def record_flag(home: Home, config: "NodeConfig", flag: bool | None) -> None:
+def record_flag(home: Home, config: NodeConfig, flag: bool | None) -> None:
     """Keep the answer of --ipfs or --no-ipfs, and say so where a setting overrides it."""
     from p2prl.peers.meeting import save_consent, why_never
 
@@ -45,7 +45,7 @@ def record_flag(home: Home, config: "NodeConfig", flag: bool | None) -> None:
         echo("! IPFS stays on, since swarm.ipfs is true.", err=True)
 
 
-def offer_ipfs(home: Home, config: "NodeConfig", purpose: str) -> bool:
+def offer_ipfs(home: Home, config: NodeConfig, purpose: str) -> bool:
     """Return whether the owner agrees. One who has not decided is asked, if there is a terminal."""
     from p2prl.peers.meeting import consent
 

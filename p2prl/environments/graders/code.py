@@ -199,7 +199,7 @@ def program_of(answer: str) -> str:
 def _are_equal(actual: str, expected: str) -> bool:
     try:
         return len(actual) <= 4 * len(expected) + 100 and ast.literal_eval(actual) == ast.literal_eval(expected)
-    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+    except ValueError, SyntaxError, TypeError, MemoryError, RecursionError:
         return False
 
 
@@ -207,7 +207,7 @@ def _canonical(result: str) -> str:
     """Return a literal as repr writes it, and anything else as it is."""
     try:
         return repr(ast.literal_eval(result))
-    except (ValueError, SyntaxError, MemoryError, RecursionError):
+    except ValueError, SyntaxError, MemoryError, RecursionError:
         return result
 
 

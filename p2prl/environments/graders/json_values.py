@@ -23,7 +23,7 @@ class Json(Exact):
     def grade(self, gold: str, answer: str) -> tuple[float, str]:
         try:
             wanted = json.loads(gold)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return super().grade(gold, answer)
         try:
             values = list(_json_values(answer[-MAX_CHARACTERS:])) or [json.loads(answer[-MAX_CHARACTERS:])]
@@ -31,7 +31,7 @@ class Json(Exact):
                 return verdict(sum(map(_calls, values), Counter()) == calls, gold)
             alike = [value for value in values if type(value) is type(wanted)] or values  # not a footnote, like [1]
             return verdict(_comparable(alike[-1]) == _comparable(wanted), gold)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return 0.0, "no valid JSON in the answer"
 
 

@@ -57,7 +57,7 @@ def form_of(expression: Any) -> Form:
 def _number(leaf: Any) -> Form:
     try:
         return Fraction(str(leaf))
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         return str(leaf)
 
 

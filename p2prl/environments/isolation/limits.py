@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
-from typing import Protocol, TypeGuard, TypeVar
+from typing import Protocol, TypeGuard
 
 import msgspec
 
@@ -31,9 +31,6 @@ from p2prl.environments.protocol import (
 )
 from p2prl.errors import ConfigError, P2prlError
 
-T = TypeVar("T")
-P = TypeVar("P")
-
 
 class RewardFailed(P2prlError):
     """The environment's code raised, ran too long or wanted too much memory."""
@@ -46,7 +43,7 @@ class RanTooLong(RewardFailed):
 class Guard(Protocol):
     """Returns what `work` returns. Raises RewardFailed if `work` raises or passes its limits."""
 
-    def __call__(self, work: Callable[[], T]) -> T: ...
+    def __call__[T](self, work: Callable[[], T]) -> T: ...
 
 
 class Guarded:
@@ -60,7 +57,7 @@ class Guarded:
         self._guard = guard
         self._implements_cache: dict[tuple[int, type], bool] = {}
 
-    def _implements(self, member: Environment, protocol: type[P]) -> TypeGuard[P]:
+    def _implements[P](self, member: Environment, protocol: type[P]) -> TypeGuard[P]:
         """A cached `isinstance`, since checking a runtime protocol takes as long as a simple reward."""
         key = id(member), protocol
         if key not in self._implements_cache:
@@ -159,7 +156,7 @@ class LimitGuard:
         finally:
             self._budgets.pop()
 
-    def __call__(self, work: Callable[[], T]) -> T:
+    def __call__[T](self, work: Callable[[], T]) -> T:
         now = time.monotonic()
         call_s = self._limits.call_s
         alarm = _Alarm()
@@ -188,10 +185,10 @@ class LimitGuard:
             signal.setitimer(signal.ITIMER_PROF, 0)
             signal.signal(signal.SIGALRM, previous)
 
-    def _call_catching(self, work: Callable[[], T]) -> T:
+    def _call_catching[T](self, work: Callable[[], T]) -> T:
         try:
             return work()
-        except (ConfigError, _TimedOut):
+        except ConfigError, _TimedOut:
             raise
         except MemoryError:
             raise RewardFailed(f"the environment wanted more than {self._limits.memory_bytes} bytes") from None

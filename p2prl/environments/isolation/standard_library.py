@@ -35,7 +35,7 @@ def allow_process_pools(scratch: str) -> None:
     named: Any = _multiprocessing.SemLock
 
     class UnnamedSemaphore(named):
-        def __new__(cls, kind: int, value: int, maxvalue: int, name: str, unlink: bool) -> "UnnamedSemaphore":
+        def __new__(cls, kind: int, value: int, maxvalue: int, name: str, unlink: bool) -> UnnamedSemaphore:
             page = mmap.mmap(-1, _SEMAPHORE_BYTES)
             address = ctypes.addressof(ctypes.c_char.from_buffer(page))
             ctypes.CDLL(None).sem_init(ctypes.c_void_p(address), 1, value)  # 1: shared between processes

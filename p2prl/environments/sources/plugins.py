@@ -92,7 +92,7 @@ def source_name(package: str) -> str:
     return re.sub(r"[-_.]+", "-", package).lower()
 
 
-def packages() -> dict[str, "Package"]:
+def packages() -> dict[str, Package]:
     by_name: dict[str, Package] = {}
     for point in entry_points(group=GROUP):
         if point.dist:

@@ -67,7 +67,7 @@ class CurveTable:
         self.swarm = swarm
         self.damaged: set[int] = set()  # The steps whose rows were read and could not be decoded.
 
-    def of(self, swarm: bytes) -> "CurveTable":
+    def of(self, swarm: bytes) -> CurveTable:
         """Return the table of another recipe in the same database."""
         return CurveTable(self._query, swarm)
 
@@ -78,7 +78,7 @@ class CurveTable:
     def _decoded(self, step: int, record: bytes, *others: Any) -> CurveRow:
         try:
             return CurveRow(msgspec.msgpack.decode(zlib.decompress(record), type=StepRecord), *others)
-        except (zlib.error, msgspec.DecodeError, TypeError):
+        except zlib.error, msgspec.DecodeError, TypeError:
             self.damaged.add(step)
             return CurveRow(StepRecord(step))
 

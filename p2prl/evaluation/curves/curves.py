@@ -37,7 +37,7 @@ class StepRecord(Wire, frozen=True):
     score: Metrics = {}
     details: EncodedDetails = b""
 
-    def with_score_of(self, other: "StepRecord") -> "StepRecord":
+    def with_score_of(self, other: StepRecord) -> StepRecord:
         return replace(self, score=other.score, details=other.details)
 
 

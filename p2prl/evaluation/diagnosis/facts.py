@@ -83,13 +83,13 @@ class RunFacts:
                 return ranges[len(ranges) // 2]
         return (0.0, 1.0)
 
-    def after_warm_start(self) -> "RunFacts":
+    def after_warm_start(self) -> RunFacts:
         """Leave out all that precedes reinforcement learning from the warm start's version."""
         first = self.recipe.warm_start_step
         steps = [step for step in self.steps if step.number > first]
         return replace(self, steps=steps, scores={step: score for step, score in self.scores.items() if step >= first})
 
-    def without_undone(self) -> "RunFacts":
+    def without_undone(self) -> RunFacts:
         """Leave out the versions that a recovery has undone, and the rollouts that they generated."""
         steps = self.steps
         scores = self.scores

@@ -99,5 +99,5 @@ def _count(loop: _Loop, definitions: Mapping[str, list[ast.AST]]) -> int | None:
         return None
     try:
         return len(range(*(ast.literal_eval(ast.unparse(resolved(each))) for each in items.args)))
-    except (ValueError, TypeError, SyntaxError, OverflowError):
+    except ValueError, TypeError, SyntaxError, OverflowError:
         return None

@@ -85,7 +85,8 @@ def episode_metrics(groups: Sequence[Group]) -> dict[str, float]:
     receipts = list(map(receipt_of, hosted))
     turns = [[len(turn_lengths(each.completion.segments)[::2]) for each in group.trajectories] for group in hosted]
     episodes = (
-        map(Episode, own, each.endings, scores_of(each).totals) for own, each in zip(turns, receipts, strict=True)
+        map(Episode, own, each.endings, scores_of(each).totals, strict=False)  # some stored receipts lack endings
+        for own, each in zip(turns, receipts, strict=True)
     )
     return reward_order(map(list, episodes)) | summarise(
         [count for own in turns for count in own],

@@ -42,7 +42,6 @@ from p2prl.planning.machine import usual_gradient_bytes
 from p2prl.records import Hash, PartReceipt, Version
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
-from p2prl.runtime.waiting import wait_for
 from p2prl.step_records import PartFile, StepInput, timed_tokens
 from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import (
@@ -301,7 +300,7 @@ class SharedSteps:
 
     async def _wait(self) -> None:
         with contextlib.suppress(TimeoutError):
-            await wait_for(self._changed.wait(), TICK_S)
+            await asyncio.wait_for(self._changed.wait(), TICK_S)
 
     # -- calls of members -------------------------------------------------------------------------------------------
 

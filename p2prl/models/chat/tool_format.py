@@ -181,7 +181,7 @@ def _parse(text: str, template: dict[str, Any], prefix: str, tools: Sequence[Any
                 return None
             arguments = function.get("arguments")
             function["arguments"] = {} if arguments is None else typed_arguments(function["name"], arguments, tools)
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return None
     return message if _is_shallow(message, MAX_DEPTH) else None
 

@@ -172,7 +172,7 @@ def _bar(value: float | None) -> str:
 def _date(at: float | None) -> str:
     try:
         return "" if at is None else datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M UTC")
-    except (ValueError, OverflowError, OSError):  # a learner's clock may say anything
+    except ValueError, OverflowError, OSError:  # a learner's clock may say anything
         return ""
 
 

@@ -392,7 +392,7 @@ def licence_of(source: str, cache: Path) -> str:
         return "apache-2.0"  # this package's
     try:
         text = original_files(source, cache)[CARD].read_text("utf-8-sig")[:65536]
-    except (KeyError, OSError, UnicodeDecodeError):
+    except KeyError, OSError, UnicodeDecodeError:
         return ""
     front = re.match(r"---\n(.*?)\n---", text, re.DOTALL)
     match = re.search(r"^license:\s*['\"]?([A-Za-z0-9.+-]{1,40})['\"]?\s*$", front[1] if front else "", re.MULTILINE)

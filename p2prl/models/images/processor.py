@@ -88,7 +88,7 @@ class ImageProcessor:
             before, _, rest = rest.partition(self._expansion(image.width, image.height))
             done += before + self._placeholder
         short, long = self.processor.tokenizer([done + rest, text], add_special_tokens=False)["input_ids"]
-        num_equal = sum(takewhile(bool, map(operator.eq, long, ids)))
+        num_equal = sum(takewhile(bool, map(operator.eq, long, ids, strict=False)))
         return [*short[: len(short) - len(long) + num_equal], *ids[num_equal:]]
 
     def _compute_expansion(self, width: int, height: int) -> str:

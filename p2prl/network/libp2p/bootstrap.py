@@ -14,7 +14,6 @@ from p2prl.errors import ConfigError
 from p2prl.network import addresses
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, peer_bytes
 from p2prl.network.transport import JoinReport
-from p2prl.runtime.waiting import wait_for
 
 PROBE_S = 1.0
 DIAL_S = 8.0
@@ -34,13 +33,13 @@ async def join(session: Session, texts: Sequence[str]) -> list[JoinReport]:
 
 async def fill_tables(session: Session) -> None:
     with contextlib.suppress(*NETWORK_ERRORS):
-        await wait_for(session.node.find_nearest_nodes([session.node.node_id]), TABLES_S)
+        await asyncio.wait_for(session.node.find_nearest_nodes([session.node.node_id]), TABLES_S)
 
 
 async def ping(session: Session, peer: str) -> bool:
     """Whether a connected peer's directory answers, which enters each node into the other's routing table."""
     try:
-        return await wait_for(session.node.protocol.call_ping(peer_bytes(peer)), PING_S) is not None
+        return await asyncio.wait_for(session.node.protocol.call_ping(peer_bytes(peer)), PING_S) is not None
     except NETWORK_ERRORS:
         return False
 
@@ -76,7 +75,7 @@ async def dial(session: Session, text: str) -> str:
 
 async def _probe(host: str, port: int) -> str:
     try:
-        _, writer = await wait_for(asyncio.open_connection(host, port), PROBE_S)
+        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), PROBE_S)
     except TimeoutError:
         return f"no TCP answer from {host} port {port} within {PROBE_S:g} s"
     except OSError as error:

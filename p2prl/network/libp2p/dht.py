@@ -6,6 +6,7 @@ holder's clock says.
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
 
+import asyncio
 import os
 import time
 from collections.abc import Callable
@@ -16,7 +17,6 @@ from p2prl.errors import Unreachable
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session
 from p2prl.network.libp2p.validator import MAX_TTL_S, MAX_VALUE_BYTES
 from p2prl.network.wire import check_size
-from p2prl.runtime.waiting import wait_for
 
 TIMEOUT_S = 8.0
 NEAREST = 8  # peers that a search asks in the end; five hold each record
@@ -37,14 +37,14 @@ class Directory:
             storing = node.store(
                 f"{self._prefix}/{key}", value, expiration, subkey=node.peer_id.to_bytes(), beam_size=NEAREST
             )
-            return bool(await wait_for(storing, TIMEOUT_S))
+            return bool(await asyncio.wait_for(storing, TIMEOUT_S))
         except (*NETWORK_ERRORS, Unreachable):
             return False
 
     async def get(self, key: str) -> dict[str, bytes]:
         try:
             getting = self._session().node.get(f"{self._prefix}/{key}", latest=True, beam_size=NEAREST)
-            result = await wait_for(getting, TIMEOUT_S)
+            result = await asyncio.wait_for(getting, TIMEOUT_S)
         except (*NETWORK_ERRORS, Unreachable):
             return {}
         if result is None or not isinstance(result.value, dict):

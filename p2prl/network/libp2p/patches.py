@@ -67,7 +67,7 @@ def _patch_control() -> None:
                     return
                 except asyncio.InvalidStateError:  # the reply to a call that was cancelled a moment ago
                     continue
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return
         finally:
             _fail_calls(self)

@@ -19,7 +19,6 @@ from p2prl.errors import PeerError, Unreachable
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session
 from p2prl.network.transport import MAX_TOPIC_BYTES, TopicHandler
 from p2prl.network.wire import check_size
-from p2prl.runtime.waiting import wait_for
 
 TIMEOUT_S = 5.0
 RETRY_S = 0.2
@@ -45,7 +44,7 @@ class Topics:
         """Subscribe on a new p2pd; returns when all subscriptions are active."""
         await self.detach()
         while missing := self._handlers.keys() - self._readers.keys():
-            await wait_for(self._start_reader(session, missing.pop()).wait(), TIMEOUT_S)
+            await asyncio.wait_for(self._start_reader(session, missing.pop()).wait(), TIMEOUT_S)
 
     async def detach(self) -> None:
         readers = list(self._readers.values())
@@ -59,7 +58,7 @@ class Topics:
         check_size("a message", len(data), MAX_TOPIC_BYTES)
         request = p2pd_pb2.PSRequest(type=p2pd_pb2.PSRequest.PUBLISH, topic=self._name(topic), data=data)
         try:
-            _, writer = await wait_for(_request(self._session(), request), TIMEOUT_S)
+            _, writer = await asyncio.wait_for(_request(self._session(), request), TIMEOUT_S)
         except NETWORK_ERRORS as error:
             raise Unreachable(f"can't publish on {topic}: {str(error)[:200]}") from None
         writer.close()
@@ -79,7 +78,7 @@ class Topics:
         request = p2pd_pb2.PSRequest(type=p2pd_pb2.PSRequest.SUBSCRIBE, topic=self._name(topic))
         while True:
             try:
-                reader, writer = await wait_for(_request(session, request), TIMEOUT_S)
+                reader, writer = await asyncio.wait_for(_request(session, request), TIMEOUT_S)
                 with contextlib.closing(writer):
                     subscribed.set()
                     while True:

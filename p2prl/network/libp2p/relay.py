@@ -26,7 +26,6 @@ from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure, P2PDaemonErro
 
 from p2prl.network import addresses
 from p2prl.network.libp2p import protobuf
-from p2prl.runtime.waiting import wait_for
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 FLAGS = (  # of p2pd's relay service. By default a NATed leader could have 16 callers, and each would cost the relay 32 MB
@@ -154,7 +153,7 @@ class Relays:
         if not routes or (p2p := self._p2p()) is None:
             return
         try:
-            await wait_for(p2p._client.connect(PeerID.from_base58(peer), routes[:MAX_TRIED]), DIAL_S)
+            await asyncio.wait_for(p2p._client.connect(PeerID.from_base58(peer), routes[:MAX_TRIED]), DIAL_S)
         except _ERRORS as error:
             _log.debug("no relay leads to %s: %r", peer, error)
             await asyncio.sleep(REDIAL_S)

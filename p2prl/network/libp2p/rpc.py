@@ -15,7 +15,7 @@ import logging
 import struct
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from hivemind.p2p import PeerID
 from hivemind.p2p.p2p_daemon_bindings.datastructures import StreamInfo
@@ -25,13 +25,11 @@ from p2prl.errors import BadRecord, PeerError, Truncated, Unreachable
 from p2prl.network import wire
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, peer_bytes
 from p2prl.network.transport import CallHandler, StreamHandler
-from p2prl.runtime.waiting import wait_for
 
 SHARED = "p2prl/"
-T = TypeVar("T")
 
 
-class Methods(Generic[T]):
+class Methods[T]:
     """Handlers by method, under two libp2p protocols.
 
     One protocol carries the methods of this swarm, the other those that all swarms share (named p2prl/...). So a
@@ -86,7 +84,7 @@ class Streams:
 
     async def stream(
         self, peer: str, method: str, body: bytes, *, item_timeout_s: float = 10.0, max_bytes: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         request = wire.encode_request(method, body)
         opening = p2pd_pb2.StreamOpenRequest(peer=peer_bytes(peer).to_bytes(), proto=[self.methods.protocol(method)])
         session = self._session()
@@ -147,7 +145,7 @@ async def _read_item(
     return await reader.readexactly(length)
 
 
-async def _write_items(writer: asyncio.StreamWriter, items: AsyncGenerator[bytes, None]) -> None:
+async def _write_items(writer: asyncio.StreamWriter, items: AsyncGenerator[bytes]) -> None:
     """Send the items and the mark of their end, or of the error that ended them."""
     num_items = total = 0
     async with contextlib.aclosing(items):
@@ -221,7 +219,7 @@ class Calls:
         target = peer_bytes(peer)
         calling = self._session().p2p._client.call_unary_handler(target, self.methods.protocol(method), request)
         try:
-            reply = await wait_for(calling, timeout_s)
+            reply = await asyncio.wait_for(calling, timeout_s)
         except TimeoutError:
             raise Unreachable(f"no reply to {method} within {timeout_s:g} s", peer=peer) from None
         except NETWORK_ERRORS as error:

@@ -36,7 +36,6 @@ from p2prl.network.transport import ALL_HOSTS
 from p2prl.runtime import confine
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.tempdir import TempFolder
-from p2prl.runtime.waiting import wait_for
 
 # Raised by hivemind when the network fails. TimeoutError is an OSError, IncompleteReadError an EOFError.
 NETWORK_ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError)
@@ -120,11 +119,11 @@ class Session:
 
     async def dial(self, address: str, timeout_s: float) -> None:
         peer = PeerID.from_base58(addresses.peer_of(address))
-        await wait_for(self.p2p._client.connect(peer, [addresses.route_of(address)]), timeout_s)
+        await asyncio.wait_for(self.p2p._client.connect(peer, [addresses.route_of(address)]), timeout_s)
 
     async def disconnect(self, peer: str, timeout_s: float) -> None:
         with contextlib.suppress(*NETWORK_ERRORS):
-            await wait_for(self.p2p._client.disconnect(peer_bytes(peer)), timeout_s)
+            await asyncio.wait_for(self.p2p._client.disconnect(peer_bytes(peer)), timeout_s)
 
     async def close(self) -> None:
         self.node.is_alive = False

@@ -39,7 +39,6 @@ from p2prl.network.meeting import Meeting, MeetingState
 from p2prl.network.transport import ALL_HOSTS, JoinReport, StateHandler, closing
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.identity import Identity
-from p2prl.runtime.waiting import wait_for
 
 MAX_KEPT_ADDRESSES = 32
 MAX_CARRIED_SWARMS = 32
@@ -178,7 +177,7 @@ class Libp2pTransport:
 
     def stream(
         self, peer: str, method: str, body: bytes, *, item_timeout_s: float = 10.0, max_bytes: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         if self._place is not None and self._place.is_contact(peer):
             return self._place.ask(peer, method, body, item_timeout_s)
         return self._streams.stream(peer, method, body, item_timeout_s=item_timeout_s, max_bytes=max_bytes)
@@ -282,7 +281,7 @@ class Libp2pTransport:
 
     async def peers(self) -> frozenset[str]:
         try:
-            connected = await wait_for(self._require_session().p2p.list_peers(), LIST_PEERS_S)
+            connected = await asyncio.wait_for(self._require_session().p2p.list_peers(), LIST_PEERS_S)
         except (*NETWORK_ERRORS, Unreachable):
             return frozenset()
         routes: dict[str, str] = {}

@@ -57,5 +57,5 @@ def _bytes_of(data: bytes) -> bytes | None:
     """Return the bytes that msgpack `data` holds; None when it holds anything else."""
     try:
         return msgspec.msgpack.decode(data, type=bytes)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None

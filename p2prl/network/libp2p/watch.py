@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 
 from p2prl.errors import PreflightFailed
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session
-from p2prl.runtime.waiting import wait_for
 
 BACK_OFF_S = (0.05, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 REFRESH_S = 30.0
@@ -53,7 +52,7 @@ async def keep_fresh(session: Callable[[], Session | None], refresh: Callable[[]
         await asyncio.sleep(pause_s)
         current = session()
         try:
-            await wait_for(refresh(), FROZEN_S)
+            await asyncio.wait_for(refresh(), FROZEN_S)
             num_hung = 0
         except TimeoutError:
             num_hung += 1

@@ -33,7 +33,7 @@ class Told(Use, frozen=True):
     at: float = 0.0
 
     @classmethod
-    def of(cls, footprint: Footprint, now: float) -> "Told":
+    def of(cls, footprint: Footprint, now: float) -> Told:
         memory = 0 if footprint.is_on_gpu else footprint.memory_bytes
         return cls(footprint.traffic.total, memory, footprint.disk_bytes, footprint.daily_growth_bytes, now)
 
@@ -46,7 +46,7 @@ def recall(home: Home, recipe: Recipe) -> Told:
     """All figures are 0 where the owner was told none, as in a swarm among friends."""
     try:
         return msgspec.json.decode(home.of(recipe.root_id).told_use.read_bytes(), type=Told)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return Told()
 
 

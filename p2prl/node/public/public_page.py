@@ -29,7 +29,6 @@ from p2prl.planning.footprint import Pace, measured_pace, usual_plan, worker_foo
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import unique_name
 from p2prl.runtime.paths import Home
-from p2prl.runtime.waiting import wait_for
 from p2prl.telemetry.status import PeerRow, Status, role_name
 from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.chain.credit import RECENT_VERSIONS
@@ -130,7 +129,7 @@ async def keep_page_updated(
             fix = f"then run `{context.home.command} swarm page DIR` with --keep or --no-keep"
             context.log.notice(NOTICE, f"the public page is not updated: {error}", fix)
         with contextlib.suppress(TimeoutError):
-            await wait_for(has_new_card.wait(), WRITE_S)
+            await asyncio.wait_for(has_new_card.wait(), WRITE_S)
 
 
 def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
@@ -178,7 +177,7 @@ def _costs(home: Home, recipe: Recipe, pace: Pace | None) -> dict[str, str]:
     software = "p2prl itself takes 1.6 GB, or 5.5 GB with an NVIDIA GPU."
     try:
         plan = usual_plan(recipe, find_shape(recipe.model.source, home.models))
-    except (ConfigError, HubUnreachable):
+    except ConfigError, HubUnreachable:
         return {"Disk": software, "Memory and traffic": "Your node estimates them before it joins."}
     footprint = worker_footprint(recipe, plan, pace, StorageSection().cache)
     return {

@@ -89,7 +89,7 @@ class SwarmReply(msgspec.Struct, frozen=True):
         return not self.why
 
 
-def serve_news(stores: "Stores") -> None:
+def serve_news(stores: Stores) -> None:
     """Reply with `News` to any peer that names this swarm's id."""
     context = stores.context
 
@@ -140,7 +140,7 @@ async def ask_for_manifest(context: NodeContext, peer: str) -> codec.SignedRecor
     return signed
 
 
-async def ask_for_heads(stores: "Stores") -> None:
+async def ask_for_heads(stores: Stores) -> None:
     """Ask peers for the swarm's head while no leader is known, so that a newcomer need not wait for the next lease."""
     context = stores.context
     peers = stores.peers
@@ -151,7 +151,7 @@ async def ask_for_heads(stores: "Stores") -> None:
         await asyncio.sleep(RETRY_S if others else POLL_S)
 
 
-async def _ask_for_head(stores: "Stores", peer: str) -> None:
+async def _ask_for_head(stores: Stores, peer: str) -> None:
     context = stores.context
     try:
         news = codec.decode(await context.transport.call(peer, METHOD, context.swarm, timeout_s=TIMEOUT_S), News)

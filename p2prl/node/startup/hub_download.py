@@ -17,7 +17,6 @@ from p2prl.errors import ConfigError, HubUnreachable, P2prlError
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.node.startup.base_model import ask_child
 from p2prl.recipe import Recipe
-from p2prl.runtime.waiting import wait_for
 from p2prl.versions.sync.model_files import ModelList, list_files
 from p2prl.versions.transfer.transfer import DownloadContext
 
@@ -81,7 +80,7 @@ async def fetch_from_hub(
     """Return the paths of the model's files. After a failure, `folder` remains only if the download can go on later."""
     arguments = (recipe.model.source, str(folder), str(peers_s), str(max_bytes))
     try:
-        reply = await wait_for(
+        reply = await asyncio.wait_for(
             ask_child("the model", "p2prl.node.startup.hub_process", *arguments), peers_s + CONVERT_S
         )
         if reply["files"] != recipe.model.files:

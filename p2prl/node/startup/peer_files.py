@@ -19,7 +19,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from blake3 import blake3
 
@@ -75,7 +74,6 @@ DATASET_PREFIX = "dataset:"
 SWITCH_S = 45.0  # for which peers are asked again: they restart when a successor begins
 RETRY_S = 2.0
 MAX_RETRY_S = 60.0
-T = TypeVar("T")
 
 
 def missing_data_files(recipe: Recipe, home: Home) -> dict[str, str]:
@@ -243,7 +241,9 @@ def _has_partial_model(recipe: Recipe, home: Home) -> bool:
     return source.startswith("hf:") and hub.has_partial_file(parse_source(source)[1])
 
 
-async def outlast_outages(recipe: Recipe, home: Home, download: Callable[[], Awaitable[T]], say: Say = print_line) -> T:
+async def outlast_outages[T](
+    recipe: Recipe, home: Home, download: Callable[[], Awaitable[T]], say: Say = print_line
+) -> T:
     """Repeat a newcomer's `download` while it is interrupted. One that has not begun may have a wrong address, so it fails.
 
     A member that has the base model does not wait, since it can go back to the recipe before a successor.

@@ -146,7 +146,7 @@ def _copy_from_running_node(home: Home, version: Version, folder: Path) -> Path 
     """Copy a version that the home's node has in memory, which is much quicker than applying an hour of deltas."""
     try:
         pid = int(json.loads(home.node_file.read_bytes())["pid"])
-    except (OSError, ValueError, LookupError, TypeError):  # no node runs
+    except OSError, ValueError, LookupError, TypeError:  # no node runs
         return None
     copy = folder / version.hash.hex()
     for path in memory_files_of(pid):

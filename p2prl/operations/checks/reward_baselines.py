@@ -69,7 +69,11 @@ async def _score(home: Home, recipe: Recipe, log: IO[bytes]) -> Means:
         count = (await environment.start()).period or NUM_PROMPTS
         indices = sorted({count * number // NUM_PROMPTS for number in range(NUM_PROMPTS)})
         prompts = await environment.prompts(indices)
-        tasks = list(map(baselines.Task, (prompt.text for prompt in prompts), await environment.references(indices)))
+        tasks = list(
+            map(
+                baselines.Task, (prompt.text for prompt in prompts), await environment.references(indices), strict=False
+            )
+        )
         for prompt, task, trivial in zip(prompts, tasks, baselines.baseline_completions(tasks), strict=True):
             texts = (
                 trivial | {baselines.REFUSAL: "I can't say."} | ({baselines.RIGHT: task.right} if task.right else {})

@@ -279,7 +279,7 @@ def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> 
     completions = [completion for group in groups for completion in group]
     cut = [completion.finish_reason == "length" for completion in completions]
     solved = are_solved([(completion.reward, completion.rewards) for completion in completions])
-    both = fmean(map(min, cut, solved))
+    both = fmean(map(min, cut, solved, strict=True))
     return 0.0 if both and is_cut_harmless(recipe, fmean(cut), both, fmean(solved)) else fmean(cut)
 
 

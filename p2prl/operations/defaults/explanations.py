@@ -49,5 +49,5 @@ def explained(choice: Choice) -> str:
 def _read(path: Path) -> dict[str, Choice]:
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, Choice])
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return {}

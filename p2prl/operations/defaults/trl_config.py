@@ -262,7 +262,7 @@ def weights_by_function(config: Mapping[str, Any], functions: Sequence[str]) -> 
     names = [str(name) for name in config["reward_funcs"]]
     try:
         weights = dict(zip(names, map(float, config.get("reward_weights") or [1] * len(names)), strict=True))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError("TRL's config needs one number in reward_weights for each of its reward_funcs") from None
     are_equal = len(set(weights.values())) == 1
     found: dict[str, float] = {}

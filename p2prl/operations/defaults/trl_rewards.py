@@ -45,5 +45,5 @@ def choose_rewards(
 def _by_position(numbers: Sequence[Any], functions: Sequence[str]) -> dict[str, float]:
     try:
         return dict(zip(functions, map(float, numbers), strict=True))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return {}

@@ -56,7 +56,7 @@ def recall(home: Home, environment: str) -> DataSource | None:
     """Return None if the data was converted on another machine, or has no such record."""
     try:
         return msgspec.json.decode(_record(home, environment).read_bytes(), type=DataSource)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return None
 
 

@@ -100,7 +100,7 @@ def _raw_rows(path: Path, params: Mapping[str, Any]) -> list[_RawRow]:
             cells = {name: _as_text(columns[name]) for name in names}
             prompt = _PLACEHOLDER.sub(lambda match, cells=cells: cells[match[1]], template)
             rows.append(_RawRow(cells, prompt, columns[params.get("answer", "answer")]))
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return []
     has_assertions = params.get("grader") == "python_tests" and any(source_of_tests(row.answer) for row in rows)
     return [] if has_assertions or any(row.answer is None for row in rows) else rows

@@ -47,7 +47,7 @@ def stages_of_export(home: Home, folder: Path, after: Recipe | None = None) -> l
     try:
         training = json.loads((folder / "p2prl.json").read_bytes())["training"]
         swarm = training["swarm"] if training["step"] else ""
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, RecursionError:
         return []
     # The folder of a base model may since have been replaced by an export of a later run.
     earlier = (each for each, _ in stored_recipes(home) if after is None or each.model.hash != after.model.hash)

@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import AsyncGenerator, Coroutine, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import psutil
 from blake3 import blake3
@@ -32,7 +32,6 @@ MAX_COMPLETIONS = {"cpu": 64, "cuda": 512}  # This many completions may be in fl
 LOGITS_BYTES = 4 * 2**20  # One completion needs four float32 copies of the logits, for a vocabulary of 256k.
 LOGITS_SHARE = 0.1  # Logits take at most this share of the free GPU memory.
 MAX_PADDING = 128  # vLLM rounds the block of a recurrent state up by at most so many tokens.
-T = TypeVar("T")
 KILL_S = 5.0  # A killed process is gone at once, unless it waits for the disk.
 SEED_STRIDE = 0x9E3779B97F4A7C15  # The stride is odd, so that different numbers give different seeds modulo 2**63.
 
@@ -370,7 +369,7 @@ class EngineDead(EngineError):
     """vLLM's processes are gone: restart the engine process."""
 
 
-async def _gather(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def _gather[T](work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Return results in order; the first failure cancels the rest and is raised unwrapped."""
     try:
         async with asyncio.TaskGroup() as group:

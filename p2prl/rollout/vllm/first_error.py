@@ -53,6 +53,6 @@ def take_first_error() -> str:
         path = Path(os.environ[PATH_VARIABLE])
         text = path.read_text("utf-8")
         path.unlink()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return ""
     return " ".join(text.split())[:MAX_LENGTH]

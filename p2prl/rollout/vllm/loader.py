@@ -36,7 +36,7 @@ class VersionLoader(DefaultModelLoader):
         plain.model_loader_extra_config = {}
         super().__init__(plain)
 
-    def get_all_weights(self, model_config: Any, model: Any) -> Generator[tuple[str, Any], None, None]:
+    def get_all_weights(self, model_config: Any, model: Any) -> Generator[tuple[str, Any]]:
         if current_platform.is_cpu():
             forget_expert_kernels(model)
         layers = {name.rpartition(".")[2] for name, _ in model.named_modules(remove_duplicate=False)}

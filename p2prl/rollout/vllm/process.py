@@ -35,7 +35,7 @@ def run(
     setup: Setup,
     plan: Plan,
     files: ModelFiles,
-    server: "type[Server] | None" = None,
+    server: type[Server] | None = None,
     requests: Any = Request,
 ) -> NoReturn:
     """Serve until the daemon closes the pipe, then end this process. Raises if vLLM fails to start."""
@@ -65,7 +65,7 @@ async def _run(
     plan: Plan,
     files: ModelFiles,
     weights: Folders,
-    server: "type[Server]",
+    server: type[Server],
     requests: Any,
 ) -> int:
     stops = load_stop_strings(setup.stop, setup.source, Path(setup.models_cache), setup.stop_ids)

@@ -162,7 +162,7 @@ class Policy:
     @classmethod
     def load(
         cls, recipe: Recipe, cache: Path, device: str = "cpu", *, offloads: bool = False, ranks: Ranks | None = None
-    ) -> "Policy":
+    ) -> Policy:
         """Load the base model. `offloads`: keep it in CPU memory between steps; forced if the GPU is too small."""
         source = recipe.model.source
         version = Version(0, 0, bytes.fromhex(recipe.model.hash))

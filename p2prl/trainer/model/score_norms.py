@@ -59,7 +59,7 @@ class ParameterUse:
     def add_vector(self, value: Tensor) -> None:
         self.vector = value if self.vector is None else self.vector + value
 
-    def square(self, grams: "Grams") -> Tensor | float:
+    def square(self, grams: Grams) -> Tensor | float:
         """[B], the squared norm of each completion's gradient."""
         if self.vector is not None:
             return _upcast(self.vector).square().sum(1)

@@ -55,7 +55,7 @@ class Cluster(msgspec.Struct, frozen=True):
             with closing(connection):
                 BlockingPipe(connection, Stop).send(Stop())
 
-    def _accept_all(self, timeout_s: float) -> "list[socket.socket]":
+    def _accept_all(self, timeout_s: float) -> list[socket.socket]:
         connections = list[socket.socket]()
         until = time.monotonic() + timeout_s
         with socket.create_server(("", self.port)) as server, suppress(TimeoutError):

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -23,7 +23,6 @@ from p2prl.recipe.sections import LearnerSection
 from p2prl.trainer.optimiser import Moments, Optimiser, PartialStepError, Rate
 
 TIMEOUT = timedelta(hours=1)  # The daemon gives up a step long before this.
-T = TypeVar("T")
 
 
 def is_sharded(value: Tensor) -> bool:
@@ -69,13 +68,13 @@ class Ranks:
             kind = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
             dist.init_process_group(kind, store=store, rank=self.number, world_size=self.count, timeout=TIMEOUT)
 
-    def distribute(self, batches: Sequence[T]) -> Iterator[tuple[T, bool]]:
+    def distribute[T](self, batches: Sequence[T]) -> Iterator[tuple[T, bool]]:
         """Yield this rank's micro-batches, and whether each is real. A rank without one repeats the last as padding."""
         for begin in range(0, len(batches), self.count):
             index = begin + self.number
             yield batches[min(index, len(batches) - 1)], index < len(batches)
 
-    def all_gather(self, value: T) -> list[T]:
+    def all_gather[T](self, value: T) -> list[T]:
         """Return what each process gave."""
         gathered = [value]
         if self.count > 1:
@@ -83,7 +82,7 @@ class Ranks:
             dist.all_gather_object(gathered, value)
         return gathered
 
-    def from_rank_zero(self, value: T) -> T:
+    def from_rank_zero[T](self, value: T) -> T:
         """Return rank 0's value."""
         return self.all_gather(value)[0]
 
@@ -92,7 +91,7 @@ class Ranks:
         """Raise on every rank if the block raises on any."""
         try:
             yield
-        except (torch.AcceleratorError, PartialStepError):
+        except torch.AcceleratorError, PartialStepError:
             raise  # This process ends, and the others with it.
         except Exception as error:  # The error is raised again once the other processes know of it.
             known = LearnerError if isinstance(error, P2prlError | OSError) else RuntimeError

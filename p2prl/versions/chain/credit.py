@@ -44,8 +44,8 @@ class Credit(msgspec.Struct, frozen=True):
     versions: int = 0
     completions: int = 0
 
-    def __add__(self, other: "Credit") -> "Credit":
-        return Credit(*map(operator.add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+    def __add__(self, other: Credit) -> Credit:
+        return Credit(*map(operator.add, msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True))
 
 
 class Receipt(Wire, frozen=True):
@@ -130,7 +130,7 @@ def read_receipt(text: str, swarm: bytes) -> codec.SignedRecord[Receipt]:
     """Verify the signature. Raises PeerError, also for a receipt of another swarm."""
     try:
         signed = base64.b64decode(text.strip().removeprefix(HEAD), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise BadRecord(f"this is not a valid receipt: it must begin with {HEAD}") from None
     return codec.verify_record(signed, Receipt, swarm)
 

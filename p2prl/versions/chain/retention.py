@@ -52,7 +52,7 @@ class Garbage(msgspec.Struct, frozen=True):
     parts: frozenset[Hash] = frozenset()
     memory: frozenset[Hash] = frozenset()
 
-    def without(self, spared: AbstractSet[Hash]) -> "Garbage":
+    def without(self, spared: AbstractSet[Hash]) -> Garbage:
         return Garbage(self.states - spared, self.contents - spared, self.parts - spared, self.memory)
 
 

@@ -76,7 +76,7 @@ class Journal:
             self._end = sum(file.write(_frame(row)) for row in rows)
         self.sync()
 
-    def replace(self, old: "Journal", since: int) -> None:
+    def replace(self, old: Journal, since: int) -> None:
         """Take the place of `old`, with the rows that were appended to `old` after the offset `since`."""
         with self._failures():
             with old._path.open("rb") as file:

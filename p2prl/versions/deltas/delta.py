@@ -26,7 +26,7 @@ from itertools import groupby, pairwise
 from math import prod
 from mmap import mmap
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import msgspec
 import numpy as np
@@ -37,8 +37,6 @@ from p2prl.versions.deltas.delta_chunk import Changes, difference, patch
 from p2prl.versions.deltas.delta_format import CHUNK_WORDS, Header, Writer, read_changes, read_header, verified_bytes
 from p2prl.versions.deltas.delta_positions import Scratch
 
-T = TypeVar("T")
-R = TypeVar("R")
 MAX_MERGED = 16  # deltas to apply at once: each has a frame in memory and an open file
 _WAITING_PER_THREAD = 4
 _WRONG_RESULT = "the delta gives a different state than its header says; fetch it from another peer"
@@ -269,7 +267,7 @@ def _write_at(descriptor: int, content: memoryview, offset: int) -> None:
         offset = offset + num_bytes
 
 
-def _parallel_map(work: Callable[[T, Scratch], R], items: Iterable[T], threads: int) -> Generator[R]:
+def _parallel_map[T, R](work: Callable[[T, Scratch], R], items: Iterable[T], threads: int) -> Generator[R]:
     """Map `work` over `items` in several threads, each with its own scratch, and yield the results in order."""
     idle = [Scratch() for _ in range(threads)]
 

@@ -108,7 +108,7 @@ class Applier:
         """Share of the weights that a delta claims to change; `delta.apply` refuses one that changes more."""
         try:
             header = delta.read_header(self._files.content_path(source.content.content_hash))
-        except (BadRecord, StoreError):
+        except BadRecord, StoreError:
             return 1.0  # applying it will find the cause
         return header.num_changed / max(1, header.num_parameters)
 

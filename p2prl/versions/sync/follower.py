@@ -26,7 +26,6 @@ from p2prl.errors import PeerError, StoreError, Unreachable
 from p2prl.peers.store import Peers
 from p2prl.records import Version
 from p2prl.runtime.codec import ZERO_HASH
-from p2prl.runtime.waiting import wait_for
 from p2prl.versions.chain.credit import credits_peer, decode_stored_manifest, short_peer_hash
 from p2prl.versions.chain.manifest import is_quick
 from p2prl.versions.chain.retention import rebuildable
@@ -162,7 +161,7 @@ class Follower:
             await self.manifests.chain_check.sign_when_due()
             await self._collect_garbage()
             with contextlib.suppress(TimeoutError):  # a failed candidate may be tried again
-                await wait_for(versions.news.wait(), versions.candidates.wait_s(now()))
+                await asyncio.wait_for(versions.news.wait(), versions.candidates.wait_s(now()))
             versions.news.clear()
             if self._context.pause.saves_traffic:
                 await asyncio.sleep(POLL_S)

@@ -4,6 +4,7 @@ A peer's file list is used only if its hash is the one in the recipe. So no name
 disk, and every piece is verified on arrival. A peer that sends anything else is blamed, and the next one is asked.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -18,7 +19,6 @@ from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import MAX_ITEM_BYTES, closing
 from p2prl.records import Content, Hash, Name, Wire
 from p2prl.runtime import codec
-from p2prl.runtime.waiting import wait_for
 from p2prl.versions.chain.contents import check_content, content_of
 from p2prl.versions.sync.serve import ServedFile, ServedFiles
 from p2prl.versions.transfer.transfer import MAX_CONTENT_BYTES, DownloadContext, fetch
@@ -65,7 +65,7 @@ def list_files(folder: Path) -> ModelList:
 def _known_weights(folder: Path) -> Content | None:
     try:
         known = codec.decode((folder / LIST_NAME).read_bytes(), ModelList, limit=MAX_LIST_BYTES)
-    except (OSError, PeerError):  # not written yet, or damaged
+    except OSError, PeerError:  # not written yet, or damaged
         return None
     size = (folder / WEIGHTS_NAME).stat().st_size
     contents = (file.content for file in known.files if file.name == WEIGHTS_NAME)
@@ -106,7 +106,7 @@ async def fetch_list(
     """Return the list with this hash from the first peer that has it. Raises Unreachable."""
     for peer in peers:
         try:
-            return await wait_for(_fetch_list(transport, peer, name), LIST_S)
+            return await asyncio.wait_for(_fetch_list(transport, peer, name), LIST_S)
         except TimeoutError:
             blame(Unreachable(f"did not list the model's files within {LIST_S:.0f} s", peer=peer))
         except PeerError as error:

@@ -68,7 +68,7 @@ class PartialFile:
         self.begun = asyncio.Event()  # set by the download after a piece
 
     @classmethod
-    def open(cls, folder: Path, content: Content) -> "PartialFile":
+    def open(cls, folder: Path, content: Content) -> PartialFile:
         """Create the file, or find the pieces of the last attempt."""
         partial = cls(content, folder)
         try:

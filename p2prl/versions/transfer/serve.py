@@ -19,7 +19,6 @@ from p2prl.network.transport import MAX_ITEM_BYTES
 from p2prl.records import Hash
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
-from p2prl.runtime.waiting import wait_for
 from p2prl.versions.chain.pieces import listed_piece_size
 from p2prl.versions.transfer.messages import (
     HAVE,
@@ -89,7 +88,7 @@ class PieceServer:
         partial = self.partials.get(content_hash)
         if partial is not None and not partial.have:
             with contextlib.suppress(TimeoutError):
-                await wait_for(partial.begun.wait(), SOON_S)
+                await asyncio.wait_for(partial.begun.wait(), SOON_S)
         return await asyncio.to_thread(self._local_pieces, content_hash)
 
     async def _serve_pieces(self, peer: str, body: bytes) -> AsyncIterator[bytes]:

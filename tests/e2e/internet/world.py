@@ -17,7 +17,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 NUM_KUBO = 6  # p2pd believes its public address once four peers have seen it
 KUBO_HOSTS = ("50.61.0.0/16", "2a10:61::/32")
@@ -34,7 +33,6 @@ table inet {name} {{
   chain only {{ type filter hook {hook} priority -300; {rule}; }}
 }}
 """
-T = TypeVar("T")
 _worlds = itertools.count()
 
 
@@ -59,10 +57,10 @@ class Site:
     launcher: tuple[str, ...]
     namespace: Path
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call a function in a thread that is in this namespace, where it can reach a node's page."""
 
-        def enter_and_call() -> T:
+        def enter_and_call[T]() -> T:
             with self.namespace.open() as file:
                 assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
             return function()

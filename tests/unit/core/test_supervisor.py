@@ -66,8 +66,6 @@ def test_stop_ends_every_loop(virtual_time) -> None:
 
 
 def test_a_loop_that_swallows_a_cancellation_ends_all_the_same(virtual_time) -> None:
-    """As `wait_for` does in Python 3.11 when its result comes in the same round as the cancellation."""
-
     async def scenario() -> None:
         supervisor, swallowed = Supervisor(LoopClock(), SILENT), []
 

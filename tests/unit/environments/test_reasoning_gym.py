@@ -14,7 +14,6 @@ from p2prl.environments.protocol import HELD_OUT_FROM, Answered, Environment
 from p2prl.environments.registry import load_environment
 from p2prl.environments.sources.reasoning_gym import last_integer
 from p2prl.errors import ConfigError
-from tests import pythons
 
 CHAIN_SUM = {"min_terms": 2, "max_terms": 2, "min_digits": 1, "max_digits": 1}
 
@@ -116,23 +115,6 @@ def test_prompts_are_the_golden_ones_on_this_python(names: list[str]) -> None:
     done = subprocess.run(command, env=surroundings, capture_output=True, text=True, check=True)
     found = json.loads(done.stderr.splitlines()[-1])
     assert {name for name in chosen if found[name] != golden[name]} == set()
-
-
-@pytest.mark.slow
-@pytest.mark.needs("python3.13")
-def test_prompts_are_the_golden_ones_on_the_newest_python(tmp_path: Path) -> None:
-    """Checks all data sets, with only reasoning-gym installed."""
-    python = pythons.find("3.13")
-    assert python is not None
-    subprocess.run([python, "-m", "venv", tmp_path / "venv"], check=True)
-    own = tmp_path / "venv" / "bin" / "python"
-    packages = ["reasoning-gym", "msgspec", "blake3"]
-    subprocess.run(
-        [own, "-m", "pip", "install", "-q", "--no-compile", "-c", "configs/constraints.txt", *packages], check=True
-    )
-    surroundings = os.environ | {"PYTHONHASHSEED": "0", "PYTHONPATH": "."}
-    done = subprocess.run([own, "-m", "tests.prompt_hashes"], env=surroundings, capture_output=True, check=True)
-    assert json.loads(done.stdout) == json.loads(Path("tests/vectors/prompts.json").read_text())
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import msgspec
 import pytest
@@ -13,8 +12,6 @@ from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.scorer import MAX_DETAIL_CHARACTERS, MAX_SLOW_COMPLETIONS, Scorer
 from p2prl.models.stop_strings import StopStrings
 from p2prl.records import Prompt
-
-T = TypeVar("T")
 
 
 class CodePoints:
@@ -47,7 +44,7 @@ class Scripted:
         return self.rewards[answer]
 
 
-def guard(work: Callable[[], T]) -> T:
+def guard[T](work: Callable[[], T]) -> T:
     try:
         return work()
     except LookupError as error:
@@ -78,7 +75,7 @@ def test_a_held_out_index_reaches_a_finite_environment_as_it_is() -> None:
 def test_after_two_slow_answers_the_rest_of_a_group_is_not_judged() -> None:
     tried = []
 
-    def slow(work: Callable[[], T]) -> T:
+    def slow[T](work: Callable[[], T]) -> T:
         made = work()
         if made == (1.0, "slow"):
             tried.append(made)

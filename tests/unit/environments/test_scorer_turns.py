@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 import pytest
 from hypothesis import given
@@ -16,7 +15,6 @@ from p2prl.environments.process import handle
 from p2prl.environments.scorer import CHARACTERS_A_TOKEN, COMPLETION_S, MAX_SLOW_COMPLETIONS, Scorer, group_timeout_s
 from p2prl.errors import ConfigError
 
-T = TypeVar("T")
 END = ord(".")
 
 
@@ -64,7 +62,7 @@ class Silent:
         return 0.5, answer
 
 
-def guard(work: Callable[[], T]) -> T:
+def guard[T](work: Callable[[], T]) -> T:
     try:
         return work()
     except TimeoutError as error:
@@ -219,7 +217,7 @@ class Hurry:
         yield
         self.ends.pop()
 
-    def __call__(self, work: Callable[[], T]) -> T:
+    def __call__[T](self, work: Callable[[], T]) -> T:
         left_s = min(self.ends) - self.now
         self.now += min(self.call_s, max(0.0, left_s))
         if left_s < self.call_s:

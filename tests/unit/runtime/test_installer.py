@@ -21,8 +21,6 @@ from p2prl.runtime.program import install_command
 
 ROOT = Path(__file__).parents[3]
 REAL_RUN = subprocess.run
-REAL_REQUIRES = installer._requires
-VLLM_REQUIRES = ["transformers<5.0", "einops", "av; extra == 'audio'"]
 
 
 class Machine:
@@ -48,7 +46,6 @@ class Machine:
         patch.setattr(installer, "has_compiler", lambda: False)
         patch.setattr(installer, "nvidia_smi", lambda: "nvidia-smi")
         patch.setattr(installer, "installed_version", lambda name: self.packages.get(name, ""))
-        patch.setattr(installer, "_requires", lambda name: VLLM_REQUIRES if name == "vllm" else REAL_REQUIRES(name))
         patch.setattr(installer, "_find_uv", lambda: self.uv)
         patch.setattr(installer, "_is_reachable", lambda _: self.reaches_torch)
 
@@ -131,7 +128,7 @@ def test_a_machine_without_a_card_gets_torch_for_cpus(machine: Machine, capsys, 
 
 @pytest.mark.parametrize(("extra", "source"), [("amd", installer.ROCM_INDEX), ("vllm", "--no-deps")])
 def test_a_gpus_torch_replaces_the_one_for_cpus(machine: Machine, extra: str, source: str) -> None:
-    machine.packages["torch"] = "2.13.0+cpu"
+    machine.packages["torch"] = "2.14.0+cpu"
     assert installer.main(extra) == 0
     assert any("--force-reinstall" in line and f"{source} torch==" in line for line in machine.commands)
 
@@ -164,14 +161,6 @@ def test_pypis_torch_follows_the_lock(machine: Machine) -> None:
     assert not any("--index-url" in line for line in machine.commands)
 
 
-def test_vllm_gets_the_pinned_transformers_despite_its_own_bound(machine: Machine) -> None:
-    assert installer.main("vllm") == 0
-    *_, alone, rest = machine.commands
-    assert "--no-deps vllm" in alone
-    assert "einops" in rest and "<5.0" not in rest and "audio" not in rest
-    assert installer._pin("transformers") in machine.lock.splitlines()
-
-
 def test_a_small_disk_or_another_platform_is_refused_before_any_download(machine: Machine, capsys, monkeypatch) -> None:
     machine.free_bytes = 5 * 10**9
     assert installer.main("vllm") == 3 and "has 5.0 GB" in capsys.readouterr().err
@@ -186,7 +175,7 @@ def test_uv_installs_unless_pip_has_a_mirror_and_pip_takes_over_where_it_fails(m
         assert installer.main("plots") == 0
         return [line.split()[0] for line in machine.commands]
 
-    machine.packages["torch"] = "2.13.0"
+    machine.packages["torch"] = "2.14.0"
     machine.uv = "/bin/uv"
     assert used() == ["/bin/uv"]
     machine.fails = "/bin/uv"
@@ -219,7 +208,7 @@ def test_the_announced_size_is_that_of_the_torch_that_pip_takes(machine: Machine
 
 @pytest.mark.parametrize("exit_code", [0, 1])
 def test_details_go_to_a_log_that_is_named_on_failure(machine: Machine, monkeypatch, tmp_path, capfd, exit_code):
-    machine.packages["torch"] = "2.13.0"
+    machine.packages["torch"] = "2.14.0"
     machine.uv = shutil.which("false")
     monkeypatch.setattr(subprocess, "run", REAL_RUN)
     monkeypatch.setattr(installer, "PIP", ("sh", "-c", f"seq 500; echo the cause >&2; exit {exit_code}"))

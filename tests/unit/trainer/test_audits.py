@@ -84,7 +84,7 @@ def test_old_groups_are_judged_under_their_own_versions_and_never_blamed_without
     move_on(policy, tmp_path)
     before = [value.clone() for value in (*policy.masters.values(), *policy.module.parameters())]
     assert verdicts(policy, recipe, tmp_path, groups, *states) == [""] * len(groups)
-    assert all(map(torch.equal, before, (*policy.masters.values(), *policy.module.parameters())))
+    assert all(map(torch.equal, before, (*policy.masters.values(), *policy.module.parameters()), strict=True))
     copied = [msgspec.structs.replace(group, counter=99) for group in groups]
     assert "undrawn_maker" in verdicts(policy, recipe, tmp_path, copied, *states)
     assert set(verdicts(policy, recipe, tmp_path, groups)) - {""} == {"weights_gone"}

@@ -56,7 +56,7 @@ def test_lone_steps_are_identical_and_a_shared_one_differs_only_by_quantisation(
         request = train_request(0, make_step(lone._policy, 6, seed), tmp_path)
         report = lone.handle(request).report
         assert leader.handle(request).report.version == report.version
-    assert all(map(torch.equal, lone._policy.masters.values(), leader._policy.masters.values()))
+    assert all(map(torch.equal, lone._policy.masters.values(), leader._policy.masters.values(), strict=True))
     member.handle(protocol.Follow(0, report.path, report.version))
     step = replace(stale, parent=report.version)
     ids = step.group_ids

@@ -21,7 +21,7 @@ def test_following_loads_the_weights_and_resets_the_optimiser(policy, recipe, to
     assert other.version == version
     assert other.write_weights(tmp_path / "two") == state
     policy.follow(tmp_path / "one", version)
-    assert all(map(torch.equal, policy.masters.values(), other.masters.values()))
+    assert all(map(torch.equal, policy.masters.values(), other.masters.values(), strict=True))
     assert policy.optimiser.moments == {}
 
 

@@ -116,7 +116,7 @@ def snapshot(policy: Policy) -> list[torch.Tensor]:
 
 
 def same(one: list[torch.Tensor], other: list[torch.Tensor]) -> bool:
-    return len(one) == len(other) and all(map(torch.equal, one, other))
+    return len(one) == len(other) and all(map(torch.equal, one, other, strict=True))
 
 
 def next_step(policy: Policy, tools, seed: int) -> StepInput:

@@ -99,7 +99,7 @@ def test_truncated_completions_give_no_gradient_and_stay_in_the_baseline(policy,
     opposite = replace(rows, batch=replace(rows.batch, is_truncated=~rows.batch.is_truncated))
     whole = compute_gradient(policy, rows, plain)
     right, wrong = (compute_gradient(policy, each, masking) for each in (rows, opposite))
-    assert relative_error(whole.gradient, list(map(torch.add, right.gradient, wrong.gradient))) < 1e-4
+    assert relative_error(whole.gradient, list(map(torch.add, right.gradient, wrong.gradient, strict=True))) < 1e-4
     assert right.sums == whole.sums
     none = replace(rows, batch=replace(rows.batch, is_truncated=rows.batch.live))
     assert not any(value.any() for value in compute_gradient(policy, none, masking).gradient)

@@ -46,7 +46,7 @@ def test_a_snapshot_in_memory_is_the_versions_state_file(recipe, policy, tools, 
 def test_no_room_for_the_snapshot_fails_the_step_before_it_changes_anything(recipe, policy, tools, tmp_path):
     before, version = state_of(policy), policy.version
     assert isinstance(train(trainer_of(recipe, policy, tmp_path), policy, tools, "/dev/full"), protocol.Failed)
-    assert policy.version == version and all(map(torch.equal, before, state_of(policy)))
+    assert policy.version == version and all(map(torch.equal, before, state_of(policy), strict=True))
 
 
 def test_going_back_from_discarded_steps_keeps_the_optimiser(recipe, policy, tools, tmp_path):
@@ -78,7 +78,7 @@ def test_a_checkpoint_beside_the_next_step_has_the_state_from_before_it(
     standby.follow(Path(first.path), first.version)
     assert checkpoint.restore_moments(standby, tmp_path / "none", copied=replies[0].file) == (first.version, [])
     restored = state_of(standby)
-    assert len(restored) == len(expected) and all(map(torch.equal, expected, restored))
+    assert len(restored) == len(expected) and all(map(torch.equal, expected, restored, strict=True))
 
 
 def test_a_damaged_copy_is_passed_over(recipe, policy, tools, tmp_path, memory):

@@ -60,7 +60,7 @@ class IpfsDaemon:
         self._protected = BoundedDict[str, None](MAX_PROTECTED)
 
     @classmethod
-    async def launch(cls, hosts: Sequence[str]) -> "IpfsDaemon":
+    async def launch(cls, hosts: Sequence[str]) -> IpfsDaemon:
         """Start p2pd on free ports of `hosts`. It contacts nobody yet."""
         started: list[P2P] = []
         listen = [f"{addresses.host_part(host)}/{end}" for host in hosts for end in ("tcp/0", "udp/0/quic-v1")]

@@ -49,6 +49,6 @@ async def _look_up(name: str, kind: str) -> list[str]:
     try:
         resolver = dns.asyncresolver.Resolver()  # a new one, since each network has its own name servers
         answer = await resolver.resolve(name, kind, lifetime=LOOKUP_S)
-    except (dns.exception.DNSException, OSError, ValueError):
+    except dns.exception.DNSException, OSError, ValueError:
         return []
     return [record.to_text().strip('"') for record in answer]

@@ -357,7 +357,7 @@ class MeetingPlace:
     def is_contact(self, peer: str) -> bool:
         return peer in self._contacts
 
-    async def ask(self, peer: str, method: str, body: bytes, timeout_s: float) -> AsyncGenerator[bytes, None]:
+    async def ask(self, peer: str, method: str, body: bytes, timeout_s: float) -> AsyncGenerator[bytes]:
         """Yield the answer of a peer that `browse` returned. Raises PeerError."""
         items: list[bytes] = []
         try:

@@ -11,7 +11,6 @@ from p2prl.runtime.identity import Identity
 from tests.unit.network.libp2p.conftest import Maker
 
 pytestmark = [
-    pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning"),  # hivemind, on Python 3.11
     pytest.mark.needs("confinement"),
 ]
 

@@ -15,7 +15,6 @@ from tests.unit.network.libp2p.conftest import transports
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning"),  # hivemind, on Python 3.11
 ]
 Nodes = list[Libp2pTransport]
 

@@ -18,7 +18,6 @@ from p2prl.errors import PreflightFailed
 from p2prl.network.libp2p import patches
 from p2prl.network.libp2p.transport import Libp2pTransport
 
-pytestmark = pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")  # hivemind, on Python 3.11
 EVICTION = """
 import time
 from p2prl.network.libp2p import patches

@@ -17,7 +17,6 @@ from p2prl.errors import PreflightFailed, Truncated, Unreachable
 from p2prl.network.libp2p.transport import Libp2pTransport
 from p2prl.runtime.identity import Identity
 
-pytestmark = pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")  # hivemind, on Python 3.11
 Maker = Callable[..., Awaitable[Libp2pTransport]]
 PATIENCE_S = 30.0  # for a busy machine
 

@@ -18,7 +18,6 @@ from p2prl.network.libp2p.transport import Libp2pTransport
 from p2prl.network.libp2p.validator import MAX_TTL_S, MAX_VALUE_BYTES, PublisherValidator
 from p2prl.runtime.identity import Identity
 
-pytestmark = pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")  # hivemind, on Python 3.11
 NOW = 1_790_000_000.0
 OWNER, THIEF = Identity.from_seed(bytes(32)), Identity.from_seed(bytes(31) + b"\1")
 

@@ -44,7 +44,7 @@ def content_of(data: bytes) -> Content:
 class Node:
     """A transport, a folder of contents, a piece server."""
 
-    def __init__(self, swarm: "Swarm", number: int, **rates: float | None) -> None:
+    def __init__(self, swarm: Swarm, number: int, **rates: float | None) -> None:
         self.swarm, self.peer = swarm, NAMES[number]
         self.folder = swarm.root / f"node{number}"
         self.inner = swarm.network.transport(self.peer)
@@ -143,7 +143,7 @@ class Swarm:
         self.network, self.clock = MemoryNetwork(1, conditions or Conditions(0.005, 0.0)), LoopClock()
         self.nodes = [Node(self, number, **rates) for number in range(num_nodes)]
 
-    async def start(self) -> "Swarm":
+    async def start(self) -> Swarm:
         for node in self.nodes:
             await node.transport.start()
             await node.transport.join(self.nodes[0].transport.addresses())
