@@ -1,12 +1,13 @@
-"""Task sets of `verifiers` 0.4 as environments: `verifiers:NAME`, where NAME is an installed package that exports one.
+"""Task sets of `verifiers` 0.5 as environments: `verifiers:NAME`, where NAME is an installed package that exports one.
 
 The parameters are the task set's; those of its environment go into the table `env`.
 
 Tasks with tools have several turns, and so have those whose package brings an `Env` that talks to its one agent. They
 are rerun in this process, each time from the beginning (`verifiers_episode`). Whatever needs more is refused: containers,
-remote tool servers, set-up and clean-up, several agents, special harnesses, rewritten completions (training uses them as
-they were sampled), and models as judge or user (receivers could not compute the same reward). Rewards are the task's own,
-weighted, and divided by the sum of their weights if that is above 1. The last tenth of the tasks is held out.
+services, remote tool servers, set-up and clean-up, nudges, skills, scoring policies, several agents, special harnesses,
+rewritten completions (training uses them as they were sampled), and models as judge or user (receivers could not compute
+the same reward). Rewards are the task's own, weighted, and divided by the sum of their weights if that is above 1. The
+last tenth of the tasks is held out.
 
 Recipes come from strangers, and verifiers imports whatever module a name or parameter says. So only packages made for
 verifiers are imported, and parameters that name code or a file are refused.
@@ -19,6 +20,7 @@ import itertools
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from importlib.metadata import distributions
 from importlib.util import find_spec
@@ -60,6 +62,8 @@ class TasksetEnvironment:
 
         turns = [answer] if isinstance(answer, str) else answer
         trace = asyncio.run(scored(self._env, self._tasks[self._split.place(index)], turns))
+        if trace.is_dropped:
+            raise ValueError(f"the task keeps this conversation out of training: {quote(trace.dropped)}")
         rewards = {name: reward for name, reward in trace.rewards.items() if reward is not None}
         total = sum(reward.value for reward in rewards.values())
         weights = sum(max(0.0, reward.weight) for reward in rewards.values())
@@ -97,14 +101,16 @@ def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
 def refuse_foreign_code(name: str, params: Mapping[str, Any]) -> None:
     """Raises ConfigError if the name or a parameter leads to a module that was not made for verifiers, or to a file."""
     allowed = {entry[0] for entry in entries(())}
-    for key, value in (("id", name), *_nested_items(params)):
-        if key in ("fn", "system_prompt") and value:
+    items = list(_nested_items(params))
+    for key, value in items:
+        if key in ("fn", "import_path", "system_prompt") and value:
             raise ConfigError(
                 f"environment verifiers:{quote(name)}: its parameter {key} = {quote(value)} names a function or a file of "
                 "this machine; take it out of the recipe"
             )
+    for value, group in ((name, "tasksets"), *((value, None) for key, value in items if key == "id")):
         module = str(value).rsplit("/", 1)[-1].partition("@")[0].replace("-", "_").lower()  # as verifiers reads it
-        if key == "id" and module not in allowed and not _comes_with_verifiers(module):
+        if module not in allowed and not _stays_in_verifiers(module, group):
             hint = f"did you mean {nearest(module, allowed)!r}?" if allowed else "is its package installed?"
             raise ConfigError(f"there is no package {quote(value)} made for verifiers here; {hint}")
 
@@ -115,15 +121,25 @@ def _nested_items(value: Any) -> Iterator[tuple[str, Any]]:
     for key, child in inner:
         yield str(key), child
         yield from _nested_items(child)
+    if isinstance(value, list):
+        # verifiers passes a harness or a judge to dict(), so a list of pairs counts as a table too.
+        with suppress(TypeError, ValueError):
+            yield from ((str(key), child) for key, child in dict(value).items())
 
 
-def _comes_with_verifiers(module: str) -> bool:
+def _stays_in_verifiers(module: str, group: str | None) -> bool:
+    """Whether a name can only lead to a built-in of verifiers. `group` is where it is looked up, if that is known.
+
+    verifiers imports the top-level module of that name when the group has no such built-in. So a name of unknown group
+    passes only if there is no such module.
+    """
     spec = find_spec("verifiers")  # which imports nothing
     folders = [Path(location, "v1") for location in (spec and spec.submodule_search_locations) or ()]
-    groups = ("tasksets", "envs", "harnesses", "judges")
-    return module.isidentifier() and any(
-        (folder / group / name).exists() for folder in folders for group in groups for name in (module, f"{module}.py")
+    groups = (group,) if group else ("tasksets", "envs", "harnesses", "judges")
+    built_in = module.isidentifier() and any(
+        (folder / each / name).exists() for folder in folders for each in groups for name in (module, f"{module}.py")
     )
+    return built_in and (group is not None or find_spec(module) is None)
 
 
 def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -193,12 +209,24 @@ def _env_needs(name: str, env: Any, shared: Sequence[Any]) -> str:
         ),
         "starts and stops something around its rollouts": type(env).start is not Env.start,
         "has tool servers elsewhere": any(map(_is_remote, shared)),
+        "needs skills": any(agent.harness and agent.harness.skills for agent in agent_configs.values()),
+        "has a scoring policy": any(_is_policy(agent.scoring) for agent in agent_configs.values()),
+        "stops at a number of tokens in a turn": any(agent.max_turn_tokens for agent in agent_configs.values()),
     }
     return next((what for what, needed in needs.items() if needed), "")
 
 
 def _is_remote(toolset: Any) -> bool:
-    return bool(toolset.config.url) or toolset.config.runtime.type != "subprocess"
+    from verifiers.v1.mcp import Toolset
+
+    config = toolset.config
+    placed = bool(config.url or getattr(config, "service", None)) or config.runtime.type != "subprocess"
+    return placed or type(toolset).serve is not Toolset.serve
+
+
+def _is_policy(scoring: Any) -> bool:
+    """Whether scoring needs its own runtime or a model, or depends on limits that a replay does not see."""
+    return scoring.mode != "shared" or scoring.judge is not None or bool(scoring.skip)
 
 
 def _task_needs(task: Any, plain: bool) -> str:
@@ -211,7 +239,9 @@ def _task_needs(task: Any, plain: bool) -> str:
     kind = type(task)
     rewards = task.hooks("reward")
     messages = [] if data.prompt is None or isinstance(data.prompt, str) else data.prompt
-    runtimes = [inspect.signature(reward).parameters.get("runtime") for reward in rewards]
+    signatures = [inspect.signature(reward).parameters for reward in rewards]
+    runtimes = [signature.get(name) for signature in signatures for name in ("runtime", "deployment")]
+    runtime_hooks = ("setup", "finalize", "finalize_services", "stage_verifier", "grading_task")
     rewriting = (hook_boundary(hook, allow_trace=False) is Response for hook in discover_decorated(task, "intercept"))
     needs = {
         "has tasks without a prompt, and no user who speaks": data.prompt is None and plain,
@@ -221,7 +251,13 @@ def _task_needs(task: Any, plain: bool) -> str:
         "has tool servers elsewhere": any(map(_is_remote, kind.toolsets(task.config))),
         "rewrites answers": any(rewriting),
         "has tasks that need a container": bool(data.image) or bool(getattr(task, "NEEDS_CONTAINER", False)),
-        "prepares or clears up a runtime": kind.setup is not Task.setup or kind.finalize is not Task.finalize,
+        "has tasks that need services": kind.deployment_spec is not Task.deployment_spec,
+        "has tasks that need skills": bool(data.skills),
+        "prepares or clears up a runtime": any(
+            getattr(kind, hook) is not getattr(Task, hook) for hook in runtime_hooks
+        ),
+        "nudges its agent to go on": kind.nudge is not Task.nudge,
+        "has a scoring policy": _is_policy(task.scoring),
         "has a model as judge": bool(task.config.judges),
         "has rewards that need a runtime": any(runtime and runtime.default is runtime.empty for runtime in runtimes),
         "has no rewards": not rewards and plain,  # an `Env` may record them itself

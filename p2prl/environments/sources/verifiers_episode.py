@@ -1,4 +1,4 @@
-"""Replays a conversation with a task of `verifiers` 0.4 from its beginning, feeding it the completions so far.
+"""Replays a conversation with a task of `verifiers` 0.5 from its beginning, feeding it the completions so far.
 
 The task's code runs as it does in verifiers: tool servers with the rollout's state, stops and interceptions around the
 model (`RolloutSession`), the environment's `run` with its one agent. What we replace is the loop of verifiers' `null`
@@ -8,7 +8,7 @@ harness, so that there are no model server, sockets or processes.
 # pyright: reportMissingImports=false
 
 import json
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, NoReturn
 
@@ -51,7 +51,7 @@ class ConversationEnded(Exception):
     """A stop ended the conversation."""
 
 
-async def replay(env: Any, task: Any, turns: Sequence[str | None]) -> tuple["Conversation", bool]:
+async def replay(env: Any, task: Any, turns: Sequence[str | None]) -> tuple[Conversation, bool]:
     """Return the conversation, and whether the model is asked for another completion. A turn of None stops it."""
     stubs: list[AgentStub] = []
 
@@ -100,19 +100,21 @@ class AgentStub:
         self._shared = shared
         self.conversation: Conversation | None = None
 
-    async def run(self, task: Any, **_: Any) -> Any:
+    async def run(self, task: Any, on_score: Any = None, **_: Any) -> Any:
+        if on_score is not None:
+            raise TypeError("the environment scores with `on_score`, which needs a runtime")
         async with self._open(task) as conversation:
             await conversation.segment([])
         return conversation.trace
 
     @asynccontextmanager
-    async def interaction(self, task: Any, **_: Any) -> AsyncIterator["Conversation"]:
+    async def interaction(self, task: Any, **_: Any) -> AsyncIterator[Conversation]:
         async with self._open(task) as conversation:
             yield conversation
             await conversation.close("user_closed")
 
     @asynccontextmanager
-    async def _open(self, task: Any) -> AsyncIterator["Conversation"]:
+    async def _open(self, task: Any) -> AsyncIterator[Conversation]:
         if self.conversation is not None:
             raise TypeError("the environment runs its agent more than once, which are several conversations")
         info = AgentInfo(config=self.config, name=self.name, trainable=self.trainable)
@@ -139,15 +141,13 @@ class Conversation:
         self.tools: list[Tool] = []
         self._servers: dict[str, tuple[MCPServer, str]] = {}
         self._messages: list[Any] = []
-        self.trace: Any = Trace(
-            task=TraceTask(type=type(task).__name__, data=task.data, key=task.key, hash=task.hash),
-            agent=info, state=state_cls(type(task))(),
-        )  # fmt: skip
+        self.trace: Any = Trace(task=TraceTask.from_task(task), agent=info, state=state_cls(type(task))())
         rewrites = [(hook_boundary(hook, allow_trace=False), hook) for hook in discover_decorated(task, "intercept")]
         stops = [(hook_boundary(hook, allow_trace=True), hook) for hook in task.hooks("stop")]
+        self._skip_scoring = {hook.__name__: getattr(hook, "stop_skip_scoring", False) for _, hook in stops}
         no_model: Any = None
         self._session = RolloutSession(
-            ctx=no_model, trace=self.trace, gates_tools=True,
+            route=no_model, trace=self.trace, gates_tools=True,
             limits=RolloutLimits(max_turns=info.config.max_turns),
             trace_stops=[hook for kind, hook in stops if kind is Trace],
             request_stops=[hook for kind, hook in stops if kind is Request],
@@ -178,6 +178,15 @@ class Conversation:
             self._messages.append(SystemMessage(content=data.system_prompt))
         prompt = data.prompt
         self._messages += [UserMessage(content=prompt)] if isinstance(prompt, str) else list(prompt or [])
+        if prompt is not None:
+            self._messages = await self._intercepted(self._messages)
+
+    async def _intercepted(self, messages: list[Any]) -> list[Any]:
+        """Return the user's messages as the task rewrites them, which it does once, before they are stored."""
+        if not messages or not self._session.request_interceptors:
+            return messages
+        prepared, _ = await self._session.prepare_users(Request(messages=messages))
+        return list(prepared.messages)
 
     async def turn(self, message: Any = None) -> Any:
         """Speak for the user, as `verifiers.Interaction` does, and return the model's completion."""
@@ -199,18 +208,23 @@ class Conversation:
     async def close(self, reason: str) -> None:
         """End and score the conversation. Only the first reason counts."""
         self.trace.stop(reason)
-        if not self.trace.ok:
-            self.trace.ok = True
+        if self.trace.ok:
+            return
+        self.trace.ok = True
+        self._session.flush_rewrites()
+        stop = self.trace.stop_condition
+        skip = self._skip_scoring.get(stop, False)
+        if skip is False:
             await self.task.score(self.trace, None)
+            return
+        self.trace.info["scoring_skipped"] = stop
+        if skip is not True:  # A number, even 0, takes the place of the task's rewards.
+            self.trace.record_reward(stop, skip)
 
     async def segment(self, messages: list[Any]) -> None:
         """Continue until a completion calls no tool, or the conversation ends."""
         try:
-            if messages and self._session.request_interceptors:
-                prepared, records = await self._session.prepare_users(Request(messages=messages))
-                messages = prepared.messages
-                self.trace.request_rewrites.extend(records)
-            self._messages += messages
+            self._messages += await self._intercepted(messages)
             while calls := await self._take_turn():
                 for call in calls:
                     self._messages.append(await self._call_tool(call))
@@ -226,11 +240,10 @@ class Conversation:
         request, records, stopped = await session.rewrite_request(
             Request(messages=self._messages, tools=self.tools or None)
         )
-        trace.request_rewrites.extend(records)
         turn = graph.prepare_turn(trace, request.messages, request.tools)
         if stopped is not None:
-            turn.commit_prompt()
-            self._stop(stopped)
+            session.commit_rewrites(turn, turn.commit_prompt(), records)
+            self._stop(*stopped)
         self.inputs.append(between_turns(turn.tail))
         if not self._remaining_turns:
             self.pending = turn.tail
@@ -242,15 +255,15 @@ class Conversation:
         response = Response(id=str(trace.num_turns), created=0, model="", message=message, finish_reason=reason)
         response, _, stopped = await session.rewrite_response(response)
         node = turn.commit(response)
-        session.consume_prepared(turn.tail)
+        session.commit_rewrites(turn, trace.nodes[node].parent, records)
         stopped = stopped or await session.gate_tool_calls(node)
         if stopped is not None:
-            self._stop(stopped)
+            self._stop(*stopped)
         self._messages.append(response.message)
         return response.message.tool_calls or []
 
-    def _stop(self, reason: str) -> NoReturn:
-        self.trace.stop(reason)
+    def _stop(self, reason: str, info: Mapping[str, Any] | None = None) -> NoReturn:
+        self.trace.stop(reason, info=info)
         raise ConversationEnded
 
     async def _call_tool(self, call: ToolCall) -> ToolMessage:

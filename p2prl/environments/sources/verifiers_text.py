@@ -62,7 +62,7 @@ def parse_assistant_message(text: str, turn: int, has_tools: bool) -> AssistantM
     for match in _CALL.finditer(text) if has_tools else ():
         try:
             call = json.loads(match[1])
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         if isinstance(call, Mapping) and _is_name(call.get("name")) and _is_flat(call):
             arguments = json.dumps(call.get("arguments", {}))

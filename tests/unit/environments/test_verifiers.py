@@ -7,7 +7,7 @@ import pytest
 
 from p2prl.environments.isolation.limits import LimitGuard, Limits, RanTooLong
 from p2prl.environments.protocol import HELD_OUT_FROM, Conversing, Replaying
-from p2prl.environments.sources.verifiers import TasksetEnvironment, load
+from p2prl.environments.sources.verifiers import TasksetEnvironment, load, refuse_foreign_code
 from p2prl.errors import ConfigError
 from tests.conftest import check_needs
 from tests.plugins import install
@@ -52,7 +52,7 @@ PREPARES = """
 @pytest.fixture
 def made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     check_needs("verifiers")
-    monkeypatch.syspath_prepend(str(install(tmp_path, "p2prl_doubles", {}, needs="verifiers>=0.4")))
+    monkeypatch.syspath_prepend(str(install(tmp_path, "p2prl_doubles", {}, needs="verifiers>=0.5")))
 
     def write(extra: str = "", prompt: str = 'f"Twice {i}?"') -> None:
         monkeypatch.delitem(sys.modules, "p2prl_doubles", raising=False)
@@ -79,7 +79,13 @@ def test_tasks_of_one_turn_are_prompts_with_the_tasks_own_rewards(made) -> None:
     [
         ("", "None", {}, "no user who speaks"),
         (NEEDS_A_RUNTIME, "str(i)", {}, "has rewards that need a runtime"),
+        (NEEDS_A_RUNTIME.replace("runtime", "deployment"), "str(i)", {}, "has rewards that need a runtime"),
         (PREPARES, "str(i)", {}, "prepares or clears up a runtime"),
+        (PREPARES.replace("setup", "stage_verifier"), "str(i)", {}, "prepares or clears up a runtime"),
+        (PREPARES.replace("setup", "nudge"), "str(i)", {}, "nudges its agent"),
+        ("    def deployment_spec(self): ...", "str(i)", {}, "need services"),
+        ("", 'str(i), skills=[{"runtime": "/skills"}]', {}, "need skills"),
+        ("", 'str(i), scoring={"mode": "isolated"}', {}, "has a scoring policy"),
         ("", "str(i)", {"num_task": 3}, "no parameter 'num_task'; did you mean 'num_tasks'"),
         ("", "str(i)", {"num_tasks": "many"}, "can't be made from"),
         ("", "str(i)", {"num_tasks": 0}, "has no tasks"),
@@ -102,6 +108,22 @@ def test_task_sets_that_need_more_are_refused(made, extra: str, prompt: str, par
         ("p2prl_doubles", {"task": {"judges": [{"id": "antigravity"}]}}, "no package 'antigravity'"),
         ("p2prl_doubles", {"task": {"rewards": {"own": {"fn": "antigravity:fly"}}}}, "names a function or a file"),
         ("p2prl_doubles", {"system_prompt": "/etc/passwd"}, "names a function or a file"),
+        ("p2prl_doubles", {"task": {"judges": [[["id", "antigravity"]]]}}, "no package 'antigravity'"),
+        ("p2prl_doubles", {"task": {"judges": [[{"id": "bash", "antigravity": 0}]]}}, "no package 'antigravity'"),
+        (
+            "p2prl_doubles",
+            {"env": {"agent": {"runtime": {"type": "custom", "import_path": "antigravity.fly"}}}},
+            "names a function or a file",
+        ),
+        (
+            "p2prl_doubles",
+            {
+                "env": {
+                    "agent": {"client": {"type": "train", "renderer": {"name": "custom", "import_path": "own.py:R"}}}
+                }
+            },
+            "names a function or a file",
+        ),
     ],
 )
 def test_a_recipe_can_not_run_other_modules_or_read_files(made, name: str, params: dict, message: str) -> None:
@@ -109,6 +131,28 @@ def test_a_recipe_can_not_run_other_modules_or_read_files(made, name: str, param
     with pytest.raises(ConfigError, match=message):
         load(name, params, ())
     assert "antigravity" not in sys.modules
+
+
+def test_a_built_in_name_passes_only_where_it_can_not_lead_to_another_module(made, tmp_path: Path) -> None:
+    for name in ("textarena", "rubric"):
+        (tmp_path / f"{name}.py").write_text("")
+    refuse_foreign_code("textarena", {"env": {"player": {"harness": {"id": "null"}}}})
+    for name, params in (("null", {}), ("textarena", {"id": "textarena"}), ("textarena", {"env": {"id": "rubric"}})):
+        with pytest.raises(ConfigError, match="no package"):
+            refuse_foreign_code(name, params)
+
+
+DROPS = """
+    @vf.reward
+    async def unsure(self, trace: vf.Trace) -> None:
+        trace.drop("no verdict")
+"""
+
+
+def test_a_conversation_that_the_task_drops_gets_no_reward(made) -> None:
+    made(DROPS)
+    with pytest.raises(ValueError, match="out of training: 'no verdict'"):
+        load("p2prl_doubles", {}, ()).reward(3, "6")
 
 
 # -- several turns --------------------------------------------------------------------------------------------------
@@ -156,7 +200,8 @@ class RobotTask(vf.Task[RobotData, RobotState]):
 
 class RobotTaskset(vf.Taskset[RobotTask, vf.TasksetConfig]):
     def load(self):
-        return [RobotTask(RobotData(prompt=f"Find wall {i}.", system_prompt="You have legs.", wall=i)) for i in range(20)]
+        return [RobotTask(RobotData(prompt=f"Find wall {i}.", system_prompt="You have legs.", wall=i), self.config.task)
+                for i in range(20)]
 
 __all__ = ["RobotTaskset"]
 """
@@ -202,7 +247,7 @@ __all__ = ["GuessTaskset", "GuessEnv"]
 def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     check_needs("verifiers")
     for name in ("p2prl_robot", "p2prl_guess"):
-        install(tmp_path, name, {}, needs="verifiers>=0.4")
+        install(tmp_path, name, {}, needs="verifiers>=0.5")
     monkeypatch.syspath_prepend(str(tmp_path))
 
     def put(name: str, text: str, **values: str) -> None:
@@ -301,6 +346,51 @@ def test_the_model_sees_tool_results_as_the_task_rewrites_them(write) -> None:
     assert made.respond(3, [call("legs_step", 1)]) == "<tool_response>\nAT 1\n</tool_response>"
 
 
+GUARDS = """
+    @vf.intercept
+    async def guard(self, request: vf.Request):
+        *earlier, last = request.messages
+        if isinstance(last, vf.UserMessage):
+            last.content += " Walk."
+        elif not last.content and "9" in earlier[-1].tool_calls[0].arguments:
+            last.content = "too far"
+        return request, {"rule": 1}
+
+    @vf.stop
+    async def quits(self, response: vf.Response):
+        return response.message.content == "I quit.", {"points": 7}
+
+    @vf.reward(weight=0.0)
+    async def notes(self, trace: vf.Trace):
+        return {"points": trace.stop_info.get("points", 0), "rewrites": len(trace.request_rewrites)}
+"""
+
+
+def test_hooks_rewrite_the_prompt_once_deny_calls_and_leave_their_notes(write) -> None:
+    made = robot(write, extra=GUARDS)
+    assert isinstance(made, TasksetEnvironment) and isinstance(made, Replaying)
+    assert made.prompt(3).endswith("Find wall 3. Walk.")
+    answers = [call("legs_step", 9), call("legs_step", 2), "I quit."]
+    assert made.responses(3, answers) == [f"<tool_response>\n{text}\n</tool_response>" for text in ("too far", "at 2")]
+    assert made.reward(3, answers) == (0.9, "near 0.9, points 7, rewrites 2, used 2")
+
+
+@pytest.mark.parametrize(
+    ("skip", "expected"),
+    [
+        (False, (0.0, "near 0, used 0")),
+        (True, (0.0, "the task gave no reward")),
+        (0.0, (0.0, "fell 0")),
+        (0.25, (0.25, "fell 0.25")),
+    ],
+)
+def test_a_stop_may_replace_the_rewards(write, skip: float, expected: tuple[float, str]) -> None:
+    write("p2prl_robot", ROBOT, prefix='""', config="", extra="")
+    made = load("p2prl_robot", {"task": {"stops": {"fell": {"skip_scoring": skip}}}}, ())
+    assert made.reward(3, [call("legs_step", 101)]) == expected
+    assert made.reward(3, [call("legs_step", 3), "There."]) == (1.0, "near 1, used 1")
+
+
 def guessing(write, prompt: str = '"Guess."', opening: str = "", max_turns: str = "None", seats: str = "", **params):
     write("p2prl_guess", GUESSING, prompt=prompt, opening=opening, max_turns=max_turns, seats=seats)
     return load("p2prl_guess", params, ())
@@ -372,6 +462,10 @@ def test_an_environment_that_hangs_among_tasks_is_cut_off(write) -> None:
         (robot, {"extra": REWRITES}, "rewrites answers"),
         (robot, {"config": 'url="http://127.0.0.1:1/mcp"'}, "has tool servers elsewhere"),
         (guessing, {"seats": "    user: vf.AgentConfig = vf.AgentConfig()"}, "has 2 agents"),
+        (robot, {"config": 'service="legs"'}, "has tool servers elsewhere"),
+        (guessing, {"env": {"player": {"scoring": {"skip": {"truncated": 0}}}}}, "has a scoring policy"),
+        (guessing, {"env": {"player": {"max_turn_tokens": 9}}}, "number of tokens in a turn"),
+        (guessing, {"env": {"player": {"harness": {"skills": ["notes"]}}}}, "needs skills"),
         (guessing, {"envy": {}}, "no parameter 'envy'; did you mean 'env'"),
         (guessing, {"env": {"wrod": "no"}}, "can't be made from"),
     ],
