@@ -6,6 +6,7 @@ environment gives other prompts there than in training, as far as it has enough 
 """
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -96,7 +97,7 @@ def keywords(kind: Callable[..., Any]) -> dict[str, Any]:
     """Return the parameters of a class or function with their defaults, None for those without."""
     return {
         name: None if parameter.default is parameter.empty else parameter.default
-        for name, parameter in inspect.signature(kind).parameters.items()
+        for name, parameter in inspect.signature(kind, annotation_format=Format.FORWARDREF).parameters.items()
         if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
     }
 

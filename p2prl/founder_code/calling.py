@@ -8,6 +8,7 @@ import math
 import os
 import re
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -195,7 +196,7 @@ def _copied(value: Any) -> Any:
 
 def accepted(function: Callable[..., Any], offered: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of the keyword arguments that the function takes."""
-    parameters = inspect.signature(function).parameters
+    parameters = inspect.signature(function, annotation_format=Format.FORWARDREF).parameters
     for value in map(offered.get, parameters):
         if is_withheld(item := value[0] if type(value) is list and value else value):
             str(item)  # To ask for a column by its name is to read it.

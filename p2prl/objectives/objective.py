@@ -14,6 +14,7 @@ import difflib
 import functools
 import inspect
 import math
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -53,7 +54,7 @@ class Objective:
         self._function = function
         self._score_norms = score_norms
         self._log_weights = log_weights
-        parameters = inspect.signature(function).parameters.values()
+        parameters = inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values()
         self.options: Options = {item.name: item.default for item in parameters if item.kind is item.KEYWORD_ONLY}
         self._takes_any = any(item.kind is item.VAR_KEYWORD for item in parameters)
 

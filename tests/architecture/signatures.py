@@ -6,6 +6,7 @@ At a release, `python -m tests.architecture.signatures` replaces them and the su
 import importlib
 import inspect
 import json
+from annotationlib import Format
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,7 +18,7 @@ Signature = list[str]  # "name", "name=default", "*name" or "**name"; keyword-on
 
 def describe(function: object) -> Signature:
     described = []
-    for parameter in inspect.signature(function).parameters.values():
+    for parameter in inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values():
         if parameter.kind is parameter.KEYWORD_ONLY and "*" not in described:
             described.append("*")
         stars = {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}.get(parameter.kind, "")

@@ -174,9 +174,10 @@ def _bubblewrap(rules: int) -> list[str]:
 
 def _readable() -> list[Path]:
     """Return the folders of the C library and of this Python."""
+    # uv and pyenv may reach a Python through a link, but the interpreter looks for its library beside its real path.
     base = {"base": sys.base_prefix, "platbase": sys.base_exec_prefix}
     libraries = [Path("/lib"), Path("/lib64"), Path("/usr/lib"), Path("/usr/lib64")]
-    own = {Path(_PYTHON)} | {Path(sysconfig.get_path(name, vars=base)) for name in ("stdlib", "platstdlib")}
+    own = {Path(_PYTHON)} | {Path(sysconfig.get_path(name, vars=base)).resolve() for name in ("stdlib", "platstdlib")}
     shared = sysconfig.get_config_var("LIBDIR"), sysconfig.get_config_var("INSTSONAME")
     if all(shared) and (library := Path(*shared)).exists():
         own.add(library)

@@ -22,6 +22,7 @@ gets a list of all answers too, and `answer(index)` may return a list. The recip
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Mapping, Sequence
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
@@ -121,7 +122,7 @@ class Package:
         full = f"{self._name}:{name}"
         try:
             kind = point.load()
-            signature = inspect.signature(kind)
+            signature = inspect.signature(kind, annotation_format=Format.FORWARDREF)
         except (Exception, SystemExit) as error:
             raise ConfigError(
                 f"environment {full} ({point.value}) can't be loaded: {described(error)}; ask its author"

@@ -35,6 +35,8 @@ from p2prl.runtime.program import install_command
 from p2prl.runtime.text import nearest, quote
 
 MAX_TASKS = 100_000
+# The other task sets that come with verifiers need a runtime, and loading them reads files or contacts hosts that a recipe names.
+BUILT_IN = "textarena"
 
 
 class TasksetEnvironment:
@@ -108,9 +110,9 @@ def refuse_foreign_code(name: str, params: Mapping[str, Any]) -> None:
                 f"environment verifiers:{quote(name)}: its parameter {key} = {quote(value)} names a function or a file of "
                 "this machine; take it out of the recipe"
             )
-    for value, group in ((name, "tasksets"), *((value, None) for key, value in items if key == "id")):
+    for value, is_nested in ((name, False), *((value, True) for key, value in items if key == "id")):
         module = str(value).rsplit("/", 1)[-1].partition("@")[0].replace("-", "_").lower()  # as verifiers reads it
-        if module not in allowed and not _stays_in_verifiers(module, group):
+        if module not in allowed and not (_stays_in_verifiers(module) if is_nested else module == BUILT_IN):
             hint = f"did you mean {nearest(module, allowed)!r}?" if allowed else "is its package installed?"
             raise ConfigError(f"there is no package {quote(value)} made for verifiers here; {hint}")
 
@@ -127,19 +129,18 @@ def _nested_items(value: Any) -> Iterator[tuple[str, Any]]:
             yield from ((str(key), child) for key, child in dict(value).items())
 
 
-def _stays_in_verifiers(module: str, group: str | None) -> bool:
-    """Whether a name can only lead to a built-in of verifiers. `group` is where it is looked up, if that is known.
+def _stays_in_verifiers(module: str) -> bool:
+    """Whether a name can only lead to an environment, a harness or a judge that comes with verifiers.
 
-    verifiers imports the top-level module of that name when the group has no such built-in. So a name of unknown group
-    passes only if there is no such module.
+    verifiers imports the top-level module of that name when it looks among the wrong kind, so there must be no such module.
     """
     spec = find_spec("verifiers")  # which imports nothing
     folders = [Path(location, "v1") for location in (spec and spec.submodule_search_locations) or ()]
-    groups = (group,) if group else ("tasksets", "envs", "harnesses", "judges")
+    groups = ("envs", "harnesses", "judges")
     built_in = module.isidentifier() and any(
         (folder / each / name).exists() for folder in folders for each in groups for name in (module, f"{module}.py")
     )
-    return built_in and (group is not None or find_spec(module) is None)
+    return built_in and find_spec(module) is None
 
 
 def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -5,6 +5,7 @@ import inspect
 import socket
 import sys
 import time
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
@@ -81,7 +82,7 @@ class AgentRun:
 
     async def _play(self, agent: Callable[..., Any], row: dict[str, Any]) -> None:
         try:
-            row.pop(next(iter(inspect.signature(agent).parameters), ""), None)
+            row.pop(next(iter(inspect.signature(agent, annotation_format=Format.FORWARDREF).parameters), ""), None)
             if inspect.iscoroutinefunction(agent):
                 result = agent(self._endpoint, **accepted(agent, row))
             else:

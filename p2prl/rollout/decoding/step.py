@@ -7,7 +7,7 @@ with dynamic sizes. Its rows and lengths are rounded up to a few buckets, and a 
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -95,7 +95,7 @@ class CompiledStep:
     def __init__(self, module: Any, backend: Any = "inductor") -> None:
         self._module = module
         self._backend = backend
-        self._stance = "default"
+        self._stance: Literal["default", "eager_on_recompile"] = "default"
 
     @cached_property
     def _function(self) -> Callable[..., Tensor]:

@@ -29,6 +29,7 @@ def set_environment(threads: int, cache: Path, device: str) -> None:
         VLLM_LOGGING_LEVEL=os.environ.get("VLLM_LOGGING_LEVEL", "WARNING"),
         VLLM_WORKER_MULTIPROC_METHOD="spawn",
         VLLM_CPU_OMP_THREADS_BIND="nobind",
+        VLLM_RELOAD_MODE="layerwise",  # The direct reload refuses layers that repack their weights, as those of CPUs do.
         VLLM_CACHE_ROOT=str(cache / ".vllm"),
         VLLM_CONFIG_ROOT=str(cache / ".vllm"),
         HF_HUB_OFFLINE="1",

@@ -89,7 +89,7 @@ def add_runs(runs: Iterable[Run], gradient: Sequence[Tensor], begins: Sequence[i
     for indices, values in runs:
         is_dense = isinstance(indices, range)
         low, high = (bounds - indices.start).clip(0, len(indices)) if is_dense else np.searchsorted(indices, bounds)
-        for number in np.flatnonzero(high - low):
+        for number in np.flatnonzero(high - low).tolist():
             of_tensor = slice(low[number], high[number])
             flat = gradient[number].view(-1)
             added = torch.from_numpy(values[of_tensor]).to(flat.device)

@@ -102,6 +102,7 @@ def test_task_sets_that_need_more_are_refused(made, extra: str, prompt: str, par
     ("name", "params", "message"),
     [
         ("antigravity", {}, "no package 'antigravity' made for verifiers here; did you mean 'p2prl_doubles'"),
+        ("nemo_gym", {"dataset": "own.jsonl"}, "no package 'nemo_gym'"),
         ("json.tool", {}, "no package 'json.tool' made for verifiers"),
         ("owner/antigravity@1", {}, "no package 'owner/antigravity@1' made for verifiers"),
         ("p2prl_doubles", {"env": {"agent": {"harness": {"id": "antigravity"}}}}, "no package 'antigravity'"),

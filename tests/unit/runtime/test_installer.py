@@ -6,6 +6,7 @@ import queue
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
@@ -65,6 +66,7 @@ class Machine:
 def logs_and_locks_in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    Path(sysconfig.get_path("purelib")).mkdir(parents=True)
 
 
 @pytest.fixture
