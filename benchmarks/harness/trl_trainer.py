@@ -22,7 +22,8 @@ NO_OVERHEAD = {
     "logging_strategy": "no",
     "disable_tqdm": True,
 }
-AfterStep = Callable[[int, Any, float], None]  # It gets the step, the model, and the CPU seconds of all steps so far.
+# It gets the step, the model, and the CPU seconds of all steps so far. A true result ends the training.
+AfterStep = Callable[[int, Any, float], bool | None]
 
 
 class _Clock(TrainerCallback):
@@ -36,8 +37,8 @@ class _Clock(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         self.step_s.append(cpu_seconds() - self._began_s)
-        if self._after_step is not None:
-            self._after_step(state.global_step, others["model"], sum(self.step_s))
+        if self._after_step is not None and self._after_step(state.global_step, others["model"], sum(self.step_s)):
+            control.should_training_stop = True
 
 
 def adapter_of(recipe: Recipe) -> dict[str, Any] | None:

@@ -27,8 +27,9 @@ from p2prl.errors import ConfigError
 from p2prl.operations.consent import require_consent
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.runs.other_test_set import with_test_set
+from p2prl.recipe.sections import AUTO
 
-OWN_KEYS = {"latency_s": float, "up_mbit": float, "staleness": int, "speed": float, "helpers": int}
+OWN_KEYS = {"latency_s": float, "up_mbit": float, "staleness": int, "speed": float, "helpers": int, "micro_batch": int}
 PLAIN_WORDS = {  # for the labels of a plot
     r"^alone": "1 machine",
     r"committee=1\b": "no shared training",
@@ -45,6 +46,7 @@ class Arm(NamedTuple):
     staleness: int = 0
     speed: float = 1.0
     helpers: int = -1
+    micro_batch: int = 0
 
     @classmethod
     def parse(cls, text: str) -> Arm:
@@ -82,9 +84,10 @@ class Arm(NamedTuple):
         uplink = [f"{self.up_mbit:g} Mbit/s"] if self.up_mbit else []
         stale = [f"staleness {self.staleness}"] if self.staleness else []
         speed = [f"speed {self.speed:g}"] * (self.speed != 1) + [f"{self.helpers} helpers"] * (self.helpers >= 0)
+        passes = [f"micro-batches of {self.micro_batch}"] if self.micro_batch else []
         changes = (change.partition(".")[2] for change in self.changes)
         return ", ".join(
-            [names.get(self.machines, f"{self.machines} workers"), *changes, *latency, *uplink, *stale, *speed]
+            [names.get(self.machines, f"{self.machines} workers"), *changes, *latency, *uplink, *stale, *speed, *passes]
         )
 
 
@@ -95,7 +98,8 @@ class Arm(NamedTuple):
     default="alone,trl,1,4,8,32",
     show_default=True,
     help="Each is alone, trl or a number of workers, followed by any :KEY=VALUE of the recipe, :latency_s=SECONDS, "
-    ":up_mbit=UPLINK, :speed=FACTOR or :helpers=NUMBER, or for a lone machine :staleness=STEPS. The first is the reference.",
+    ":up_mbit=UPLINK, :speed=FACTOR or :helpers=NUMBER, for a lone machine :staleness=STEPS, or for trl "
+    ":micro_batch=COMPLETIONS. The first is the reference.",
 )
 @click.option("--seed", "seeds", default=[0], multiple=True, show_default=True, help="May be given several times.")
 @click.option("--steps", default=48, show_default=True, type=click.IntRange(0), help="Of each new run.")
@@ -103,6 +107,7 @@ class Arm(NamedTuple):
 @click.option(
     "--target", "targets", multiple=True, type=float, help="Rewards to time instead. Runs end at the highest."
 )
+@click.option("--above-start", is_flag=True, help="Targets are gains over each run's first reward.")
 @click.option(
     "--every",
     default=8,
@@ -125,6 +130,7 @@ def speed_up(
     steps: int,
     target_step: int,
     targets: Sequence[float],
+    above_start: bool,
     every: int,
     prompts: int,
     samples: int,
@@ -147,13 +153,14 @@ def speed_up(
     }
     if not every and (not targets or any(arm.machines == TRL for arm in variants)):
         raise ConfigError("--every 0 needs a --target, and does not work with trl")
-    if chosen.warm_start.hash and any(arm.machines == TRL for arm in variants):
-        raise ConfigError(
-            "trl can't begin with a warm start. Export that version, and write a recipe with it as the model"
-        )
+    for arm, variant in variants.items():
+        if arm.machines == TRL and variant.learner.learning_rate == AUTO:
+            raise ConfigError("trl needs a constant rate. Give one, like trl:learner.learning_rate=2e-4")
+        if arm.machines == TRL and variant.warm_start.hash and variant.learner.training != "lora":
+            raise ConfigError("trl can begin only with the warm start of an adapter. Add :learner.training=lora")
     saved = {(Arm.of(run), run.seed): run for run in read_lines(raw, Run) if run.task == chosen.name}
     wanted = [(arm, seed) for seed in seeds for arm in variants]
-    schedule = Schedule(steps, every, prompts, samples, max(targets, default=math.inf))
+    schedule = Schedule(steps, every, prompts, samples, max(targets, default=math.inf), above_start)
     missing = [key for key in wanted if key not in saved or not schedule.is_done(saved[key])]
 
     async def run_missing() -> None:
@@ -191,9 +198,10 @@ def speed_up(
         raise ConfigError(f"{raw} has no such run of {chosen.name}; leave out --finished")
     target, rows = (0.0, []) if targets else summary(runs, target_step)  # Runs end at their target, in any step.
     if plot:
-        draw({arm: runs[arm] for arm in runs if arm not in on_other_cpus(runs)}, targets or [target], chosen.name, plot)
+        lines = [] if above_start else targets or [target]
+        draw({arm: runs[arm] for arm in runs if arm not in on_other_cpus(runs)}, lines, chosen.name, plot)
     if targets:
-        _show_targets(report, runs, targets)
+        _show_targets(report, runs, targets, schedule)
         return
     if report.as_json:
         report.print_json({"target": target, "arms": rows})
@@ -264,11 +272,14 @@ def summary(runs: dict[Arm, list[Run]], target_step: int) -> tuple[float, list[d
     return target, rows
 
 
-def _show_targets(report: Report, runs: dict[Arm, list[Run]], targets: Sequence[float]) -> None:
+def _show_targets(report: Report, runs: dict[Arm, list[Run]], targets: Sequence[float], schedule: Schedule) -> None:
     """Compare the median times over the seeds. A run that ends below a target counts as infinitely slow."""
     rows = []
     for target in targets:
-        times = {arm: [time_to(run.curve, target) for run in of_arm] for arm, of_arm in runs.items()}
+        times = {
+            arm: [time_to(run.curve, schedule.reward_for(target, run)) for run in of_arm]
+            for arm, of_arm in runs.items()
+        }
         medians = {arm: median(time_s or math.inf for time_s in by_seed) for arm, by_seed in times.items()}
         for arm, by_seed in times.items():
             factor = next(iter(medians.values())) / medians[arm]
@@ -291,7 +302,7 @@ def _show_targets(report: Report, runs: dict[Arm, list[Run]], targets: Sequence[
     for row in rows:
         speed = f"{row['speed_up']:.1f} times as fast" if row["speed_up"] else "no comparison"
         by_seed = f"seconds by seed: {_by_seed(row)}; groups: {_by_seed(row, 'groups_by_seed')}"
-        click.echo(f"to {row['target']:g}, {row['name']}: {speed} ({by_seed})")
+        click.echo(f"{'by' if schedule.above_start else 'to'} {row['target']:g}, {row['name']}: {speed} ({by_seed})")
     for name, rewards in ends.items():
         listed = (f"{kind} {median(each):.3f} ({min(each):.3f} to {max(each):.3f})" for kind, each in rewards.items())
         click.echo(f"held-out rewards of {name}: {', '.join(listed)}")

@@ -60,6 +60,7 @@ class Run(msgspec.Struct):
     other_rewards: dict[str, float] = {}  # of the last version, by further test set
     speed: float = 1.0  # of each worker, relative to the leader
     helpers: int = -1  # the workers that may compute gradients; -1: all
+    micro_batch: int = 0  # the completions of one of TRL's passes; 0: a group
 
     @property
     def curve(self) -> list[Point]:
@@ -99,10 +100,15 @@ class Schedule(NamedTuple):
     every: int  # steps between evaluations; with 0, only the last version is evaluated
     num_prompts: int
     num_samples: int  # for each held-out prompt; 0 means one greedy completion
-    last_target: float = math.inf  # a run of p2prl ends once it has this reward
+    last_target: float = math.inf  # a run ends once it has this reward
+    above_start: bool = False  # targets are gains over each run's first reward
+
+    def reward_for(self, target: float, run: Run) -> float:
+        return round(target + self.above_start * run.held_out[0].reward, 4)
 
     def is_done(self, run: Run) -> bool:
-        return run.held_out[-1].step >= self.num_steps or any(point.reward >= self.last_target for point in run.curve)
+        last = self.reward_for(self.last_target, run)
+        return run.held_out[-1].step >= self.num_steps or any(point.reward >= last for point in run.curve)
 
 
 async def evaluate(node: Lockstep, run: Run, schedule: Schedule, step: int, time_s: float, say: Say) -> None:
@@ -117,8 +123,8 @@ def record_evaluation(run: Run, step: int, time_s: float, reward: float, texts: 
     say(f"{run.machines} {' '.join(run.changes)} seed {run.seed}: {reward:.3f} after {step} steps and {time_s:.0f} s")
 
 
-async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
-    """Train from version 0, and fill in the run."""
+async def begin(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
+    """Bring the node to the version from which the run counts: the seed's warm start, or else version 0."""
     node.recipe = recipe
     await node.start_trainer(recipe)
     if recipe.warm_start.hash:
@@ -128,6 +134,11 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
         run.base_reward = run.held_out.pop().reward
         await evaluate(node, run, schedule, 0, 0.0, say)
     node.cpu_s.clear()
+
+
+async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
+    """Train, and fill in the run."""
+    await begin(node, recipe, run, schedule, say)
     swarm = None
     if run.machines != ALONE:
         workers = Workers(int(run.machines), run.latency_s, run.up_mbit, run.speed, run.helpers)

@@ -13,23 +13,41 @@ from statistics import fmean
 from typing import Any
 
 import torch
-from transformers import AutoTokenizer
+from safetensors.torch import load_file
+from transformers import AutoTokenizer, TrainerCallback
 
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
 from benchmarks.harness.trl_trainer import adapter_of, train_with_trl
-from benchmarks.learning.speed_up_run import Run, Schedule, record_evaluation
+from benchmarks.learning.speed_up_run import Run, Schedule, begin, record_evaluation
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.evaluation import conditions
 from p2prl.models.load import prepare
+from p2prl.models.lora import HALVES
 from p2prl.recipe import Recipe
 
 EVAL_ROWS = 32  # completions that are generated at once
 
 
+class FromAdapter(TrainerCallback):
+    """Gives peft's adapter the weights of a version of p2prl."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def on_train_begin(self, *args: Any, model: Any = None, **_: Any) -> None:
+        stored = load_file(self._path)
+        for name, parameter in model.named_parameters():
+            for ours, theirs in zip(HALVES, (".lora_A.default.weight", ".lora_B.default.weight"), strict=True):
+                if name.endswith(theirs):
+                    layer = name.removeprefix("base_model.model.").removesuffix(theirs)
+                    parameter.data.copy_(stored[f"{layer}.weight{ours}"])
+
+
 async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
-    """Train from the base model, and fill in the run."""
+    """Train from the same version as p2prl's runs of this seed, and fill in the run."""
+    await begin(node, recipe, run, schedule, say)
     source = random.Random(run.seed)
     num_prompts = node.environment.ready.num_prompts or HELD_OUT_FROM
     indices = [source.randrange(num_prompts) for _ in range(schedule.num_steps * recipe.learner.groups_per_step)]
@@ -39,6 +57,7 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
     tokenizer: Any = AutoTokenizer.from_pretrained(folder, padding_side="left")
     loop = asyncio.get_running_loop()
     size = recipe.sampling.group_size
+    micro_batch = run.micro_batch or size
 
     def call(work: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(work, loop).result()
@@ -62,10 +81,12 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
         texts = tokenizer.batch_decode(completions, skip_special_tokens=True)
         record_evaluation(run, step, time_s, fmean(rewards(completions, rows, group_size)), texts, say)
 
-    def after_step(step: int, model: Any, time_s: float) -> None:
+    def after_step(step: int, model: Any, time_s: float) -> bool:
         if step % schedule.every == 0 or step == schedule.num_steps:
             evaluate(model, step, time_s)
         run.cpu_s = {"train": round(time_s, 3)}
+        run.metrics.setdefault("batch", []).append(recipe.learner.groups_per_step)
+        return schedule.is_done(run)
 
     options = {
         "seed": run.seed,
@@ -74,8 +95,8 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
         "learning_rate": recipe.learner.learning_rate,
         "lr_scheduler_type": "constant",
         "adam_beta2": recipe.learner.betas[1],
-        "per_device_train_batch_size": size,
-        "gradient_accumulation_steps": recipe.learner.groups_per_step,
+        "per_device_train_batch_size": micro_batch,
+        "gradient_accumulation_steps": recipe.learner.groups_per_step * size // micro_batch,
         "num_generations": size,
         "max_completion_length": recipe.sampling.max_new_tokens,
         "temperature": recipe.sampling.temperature,
@@ -93,6 +114,7 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
         tokenizer=tokenizer,
         adapter=adapter_of(recipe),
         after_step=after_step,
+        callbacks=[FromAdapter(node.head.path)] if recipe.warm_start.hash else [],
     )
 
 

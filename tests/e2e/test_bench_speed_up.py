@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from benchmarks.harness.report import add_line, read_lines
 from benchmarks.learning.race import Lap, Race, race
 from benchmarks.learning.speed_up import Arm, speed_up, summary, time_to
-from benchmarks.learning.speed_up_run import Point, Run
+from benchmarks.learning.speed_up_run import Point, Run, Schedule
 from benchmarks.recipes import plain_recipe
 from p2prl.recipe import find
 
@@ -35,6 +35,14 @@ def test_training_rewards_count_at_the_time_of_the_version_that_sampled_them():
     metrics = {"batch": [48, 48, 96], "age_mean": [0, 0, 0.5], "reward_mean": [0.2, 0.4, 0.9]}
     stale = Run("task", "3", 0, held_out=[Point(0, 0.0, 0.1)], metrics=metrics, version_s=[10.0, 30.0, 99.0])
     assert [time_to(stale.curve, reward) for reward in (0.2, 0.6, 0.95)] == pytest.approx([2.5, 12.5, None])
+
+
+def test_a_run_ends_at_a_gain_over_its_own_start():
+    def is_done(*rewards):
+        run = Run("task", "trl", 0, held_out=[Point(step, step, reward) for step, reward in enumerate(rewards)])
+        return Schedule(60, 1, 400, 0, 0.05, above_start=True).is_done(run)
+
+    assert is_done(0.4, 0.45) and not is_done(0.49, 0.53)
 
 
 def test_times_from_another_cpu_are_not_compared():

@@ -56,6 +56,13 @@ def test_a_ranking_that_raises_costs_its_own_group_alone(broken):
     assert all("TypeError" in error for error in errors[4:])
 
 
+def test_a_function_may_have_annotations_whose_names_only_a_type_checker_imports():
+    def length(completions: NotImported):  # noqa: F821
+        return list(map(len, completions))
+
+    assert score(caller(length), "1234")[0] == [1, 1, 1, 1]
+
+
 def test_a_function_that_does_not_compare_loses_only_the_odd_completion():
     functions = caller(number)
     assert score(functions, "00x0")[0] == [0, 0, None, 0]
