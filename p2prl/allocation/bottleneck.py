@@ -37,9 +37,10 @@ BOTTLENECKS = (  # A published code is an index into this tuple, so entries may 
     Bottleneck(
         "generation", "new members wait for their checks, a few at a time, so further workers would not help yet"
     ),
+    Bottleneck("training", "thousands of groups in a row have had equal rewards, so the task is solved or too hard"),
 )
-GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS, SHARED, UNSHARED, PROBATION = range(
-    len(BOTTLENECKS)
+GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS, SHARED, UNSHARED, PROBATION, BARREN = (
+    range(len(BOTTLENECKS))
 )
 
 
@@ -48,8 +49,8 @@ class LoadSignals(NamedTuple):
 
     idle_share: float  # The leader had no batch for this share of its time.
     own_share: float  # The leader generated this share of the trained groups.
-    unscored: float  # This many downloaded batches wait to be checked or scored.
-    unpulled: float  # This many announced batches wait to be downloaded.
+    unscored: float  # This many steps' groups wait to be checked or scored.
+    unpulled: float  # This many steps' groups are announced, and wait to be downloaded.
     is_scoring_full: bool  # Scoring uses all the slots or CPU time that it is allowed.
     can_select_more: bool  # Screening finds too few groups with a gradient.
     uses_surplus: bool  # The recipe allows screening.
@@ -59,10 +60,13 @@ class LoadSignals(NamedTuple):
     is_starved: bool = False  # Workers have not caught up since the leader last waited for them.
     newcomers_wait: bool = False  # New keys wait for a call, or more of their groups than the next batch can take.
     is_capped: bool = False  # Screening would use more groups than the recipe allows.
+    is_barren: bool = False  # No group has had a gradient for so long that the search has ended.
 
 
 def find(signals: LoadSignals) -> int:
     """Return the code of the bottleneck."""
+    if signals.is_barren:
+        return BARREN
     if signals.is_scoring_full or signals.unscored >= max(SCORING_BACKLOG, signals.unpulled):
         return SCORING
     if signals.unpulled >= DOWNLOAD_BACKLOG:

@@ -30,9 +30,9 @@ class Controller:
     The caller reports its measurements to `supply` and `timings`, and ends the supply's cycle after each step.
     """
 
-    def __init__(self, recipe: Recipe, leader: str, delays: Delays) -> None:
+    def __init__(self, recipe: Recipe, leader: str, delays: Delays, *, may_pay: bool = False) -> None:
         self._learner = recipe.learner
-        self.supply = Supply(recipe)
+        self.supply = Supply(recipe, may_pay)
         self.timings = Timings(leader)
         self._demand = Demand(recipe.learner, delays)
         self._balances = BoundedDict[str, int](MAX_BALANCES)
@@ -99,17 +99,20 @@ class Controller:
 
         The `backlog` is groups that wait for the connection, the checks or the reward code. It counts as a surplus.
         """
-        selection = screen(batch, candidates, self._learner.max_surplus, self._balances)
+        selection = screen(batch, candidates, self.supply.max_surplus, self._balances)
         num_filled = selection.num_found + self.supply.gradient_share * (
             len(candidates) - selection.num_examined + backlog
         )
         num_filled = min(max(num_filled, (len(candidates) + backlog) / self.max_surplus), len(candidates))
         is_short = selection.is_short and len(candidates) < self.max_surplus * len(batch)
         self._is_search_short = is_short and self.supply.batches_per_step > 0
-        is_searching = self._is_search_short and self.supply.since_step_s(now) < self.search_s
+        is_early = self.supply.since_step_s(now) < self.search_s
+        is_searching = self._is_search_short and is_early
+        # A step without a gradient takes no time, so without this pause it would keep any crowd busy.
+        is_pausing = self.supply.is_barren and not selection.num_found and is_early
         num_proven = queue.num_proven - len(candidates) + num_filled
         self.supply.observe(queue._replace(num_proven=num_proven, has_batch=bool(batch) and not is_searching), now)
-        return Selection(()) if is_searching else selection._replace(is_short=is_short)
+        return Selection(()) if is_searching or is_pausing else selection._replace(is_short=is_short)
 
     def after_step(
         self, quota: Quota, selection: Selection, ages: Iterable[int], num_members: int, now: float

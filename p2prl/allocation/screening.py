@@ -39,7 +39,7 @@ class Selection(NamedTuple):
     balances: Mapping[str, int] = {}
     num_examined: int = 0  # This counts the candidates of the random batch, and the challengers.
     num_found: int = 0  # This many of them had a gradient, and a worker that had not used up its share.
-    is_short: bool = False  # Further challengers would have been examined.
+    is_short: bool = False  # Fewer than a batch had a gradient, and further challengers would have been examined.
 
 
 def screen(
@@ -62,7 +62,7 @@ def screen(
     balance = Counter({group.worker: balances.get(group.worker, 0) for group in (*sampled, *challengers)})
     displaced: dict[Hash, Hash] = {}
     screened_out: list[Hash] = []
-    num_found = len(sampled) - len(idle)
+    num_found = num_teaching = len(sampled) - len(idle)
     for group in challengers:
         if num_found == len(sampled):
             break
@@ -71,6 +71,7 @@ def screen(
         losers = (each for each in idle if each.worker == worker or (may_gain and balance[each.worker] < SLACK))
         loser = min(losers, key=lambda each: balance[each.worker], default=None) if group.has_gradient else None
         num_found += group.has_gradient and (may_gain or loser is not None)
+        num_teaching += group.has_gradient
         screened_out.append((loser or group).id)
         if loser:
             idle.remove(loser)
@@ -86,7 +87,8 @@ def screen(
         balances=dict(balance),
         num_examined=len(sampled) + len(screened_out),
         num_found=num_found,
-        is_short=num_found < len(sampled) and len(challengers) < max_challengers,
+        # Slots that only slow workers may fill are no reason to wait, once others have found enough for a batch.
+        is_short=num_teaching < len(sampled) and len(challengers) < max_challengers,
     )
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from p2prl.allocation.screening import Selection
 from p2prl.recipe import Recipe
-from p2prl.recipe.sections import MAX_SURPLUS, USUAL_SURPLUS
+from p2prl.recipe.sections import AUTO, MAX_SURPLUS
 from p2prl.records import Hash
 
 SUPPLY_HISTORY = 4  # Throughput is measured over this many steps.
@@ -58,10 +58,12 @@ class Cycle:
 
 
 class Supply:
-    def __init__(self, recipe: Recipe) -> None:
+    def __init__(self, recipe: Recipe, may_pay: bool = False) -> None:
+        """`may_pay`: reward code may call a paid service, so only a surplus that the recipe names is asked for."""
         self.num_slots = recipe.learner.groups_per_step
         self._group_size = recipe.sampling.group_size
         self._recipe_surplus = recipe.learner.max_surplus
+        self._saves_calls = may_pay and recipe.learner.surplus == AUTO
         self._num_barren = 0  # So many groups have been examined since the last one with a gradient.
         self._screened = deque[Selection](maxlen=SUPPLY_HISTORY)
         self.cycles = deque[Cycle](maxlen=SUPPLY_HISTORY)
@@ -113,9 +115,13 @@ class Supply:
         self._num_barren = 0 if selection.num_found else self._num_barren + selection.num_examined
 
     @property
+    def is_barren(self) -> bool:
+        return self._num_barren > MAX_BARREN
+
+    @property
     def max_surplus(self) -> int:
         """The most groups for each batch slot that are worth asking for."""
-        return min(self._recipe_surplus, USUAL_SURPLUS) if self._num_barren > MAX_BARREN else self._recipe_surplus
+        return 1 if self.is_barren or self._saves_calls else self._recipe_surplus
 
     @property
     def is_capped(self) -> bool:

@@ -52,7 +52,8 @@ class LeaderLoad:
         num_unpulled = self._groups.pulls.num_waiting()
         num_unscored = max(0, self._groups.backlog().total() - num_unpulled)
         own_share = fmean(group.worker == context.me for group in trained)
-        self._recent.append((own_share, num_unscored / controller.batch_size, num_unpulled / controller.batch_size))
+        per_step = controller.batch_size / supply.gradient_share  # A search uses up more groups than it trains on.
+        self._recent.append((own_share, num_unscored / per_step, num_unpulled / per_step))
         own_share, unscored, unpulled = map(fmean, zip(*self._recent, strict=True))
         # The groups that this step has used still count as waiting.
         waiting = self._groups.to_train()
@@ -71,6 +72,7 @@ class LeaderLoad:
             uses_surplus=learner.max_surplus > 1,
             ready=(num_waiting - len(trained) - num_screened_out) * supply.gradient_share / len(trained),
             is_capped=supply.is_capped,
+            is_barren=supply.is_barren,
             may_share=context.recipe.plans_sharing,
             is_shared=num_learners > 1,
             is_starved=supply.shortage_s > 0,

@@ -125,7 +125,9 @@ class LearnerLoop:
         self._vetting = RewardVetting(context, groups, verdicts)
         self._engines = EngineCheck()
         self._archive = Archive(context)
-        self._controller = Controller(context.recipe, context.me, leadership.delays)
+        self._controller = Controller(
+            context.recipe, context.me, leadership.delays, may_pay=context.trust.rewards.may_call_judge
+        )
         self._audits = DelegatedAudits(context, versions, leadership, groups, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
         publisher = self._publisher = Publisher(

@@ -17,7 +17,6 @@ from pathlib import Path
 import tomlkit
 from tomlkit import TOMLDocument
 
-from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes
 from p2prl.core.runs import Run, find_run, runs_called, same_successor, stored_recipes
@@ -412,7 +411,6 @@ def _set_task(document: TOMLDocument, origin: Recipe, request: RecipeRequest, ta
 
 def _facts(home: Home, origin: Origin, request: RecipeRequest, task: Task | None) -> Facts:
     code = task.reward if task is not None and request.agent and not origin.recipe.has_tools else None
-    has_code = bool(origin.document.get("reward", {}).get("hash"))
     return Facts(
         lookups=HomeLookups(home),
         label=str(request.path),
@@ -424,7 +422,6 @@ def _facts(home: Home, origin: Origin, request: RecipeRequest, task: Task | None
         has_own_data=task is not None and task.is_data and (request.origin is None or task is request.environment),
         has_tools="tools" in origin.document,
         agent=Habits(code.bundle) if code else None,
-        may_cost_money=has_code and configs.load(home.config_file, os.environ, ())[0].reward.network,
         epochs=request.epochs,
         cards=None if request.gpus is None else parse_gpus(request.gpus),
     )

@@ -35,7 +35,7 @@ from p2prl.runtime.program import install_command
 from p2prl.runtime.text import nearest, quote
 
 MAX_TASKS = 100_000
-# The other task sets that come with verifiers need a runtime, and loading them reads files or contacts hosts that a recipe names.
+# The other task sets of verifiers need a runtime, and loading them reads files or contacts hosts that a recipe names.
 BUILT_IN = "textarena"
 
 

@@ -68,7 +68,6 @@ class Facts:
     has_tools: bool = False
     agent: Habits | None = None  # of an agent that is new
     has_stored_code: bool = True  # A dry run stores no new code.
-    may_cost_money: bool = False  # The reward code has the network, so it may call a paid service.
     # The run.
     epochs: float | None = None
     first_step: int = 0

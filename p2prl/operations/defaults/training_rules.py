@@ -126,8 +126,6 @@ def surplus(draft: Draft) -> None:
     if SCREENING in draft.given or is_dropped:
         cap = learner.screening if SCREENING in draft.given else learner.max_surplus
         draft.choose(SURPLUS, AUTO if cap == MAX_SURPLUS else cap, "it takes the place of a retired key")
-    elif draft.facts.is_fresh and draft.facts.may_cost_money:
-        draft.choose(SURPLUS, 1, "the reward code has the network, and each spare rollout may be a paid call")
     elif draft.facts.is_fresh:
         draft.choose(SURPLUS, AUTO, "spare rollouts can replace groups without a gradient")
 
@@ -230,7 +228,7 @@ def unused_keys(draft: Draft) -> None:
     """A successor keeps those that it inherits, so that its run goes on as it was."""
     is_new = draft.facts.edited is None
     was_automatic = draft.recipe.learner.max_step_kl > 0
-    replacements = {"learner.max_step_kl": RATE, SCREENING: SURPLUS}
+    replacements = {"learner.max_step_kl": RATE, SCREENING: SURPLUS, "learner.fill_step": SURPLUS}
     written = dotted(draft.document.unwrap())
     for key, why in UNUSED_KEYS.items():
         if key in draft.given and key in written:

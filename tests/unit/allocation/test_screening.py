@@ -29,6 +29,13 @@ def test_groups_are_examined_until_the_batch_is_full(pattern, surplus, batch, sc
     assert (result.batch, result.screened_out, result.is_short) == (batch, screened_out, is_short)
 
 
+def test_no_step_waits_for_a_slow_worker_once_a_fast_one_has_found_enough_for_a_batch():
+    batch = [Candidate(0, "fast", True), Candidate(1, "slow", False)]
+    assert screen([0, 1], batch, 9, {}).is_short
+    result = screen([0, 1], [*batch, Candidate(2, "fast", True)], 9, {})
+    assert result.batch == (0, 1) and not result.is_short
+
+
 def steps(workers, chance_of, size=16):
     """Yield each step's random batch, the groups that it examined, and its screened batch."""
     source, ids, balances, queue = random.Random(0), itertools.count(), {}, []

@@ -261,10 +261,16 @@ def test_a_successor_sends_a_column_only_while_it_is_listed():
 
 
 @pytest.mark.parametrize(
-    ("setting", "cap"), [("eval.every=7", 8), ("learner.surplus=2", 2), ("learner.screening=3", 3)]
+    ("stored", "setting", "cap"),
+    [
+        ("screening=8", "eval.every=7", 8),
+        ("screening=8", "learner.surplus=2", 2),
+        ("screening=8", "learner.screening=3", 3),
+        ("fill_step=true", "learner.surplus=1", 1),
+    ],
 )
-def test_a_stored_screening_stays_the_cap_until_the_founder_names_another(monkeypatch, setting, cap):
+def test_a_stored_screening_stays_the_cap_until_the_founder_names_another(monkeypatch, stored, setting, cap):
     with monkeypatch.context() as patch:
         patch.setattr("p2prl.operations.defaults.training_rules.UNUSED_KEYS", {})
-        found("--set", "learner.screening=8", "--set", "learner.surplus=1")
+        found("--set", f"learner.{stored}", "--set", "learner.surplus=1")
     assert continued("--set", setting)[0].learner.max_surplus == cap

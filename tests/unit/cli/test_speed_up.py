@@ -138,21 +138,6 @@ def test_the_status_asks_for_no_workers_shortly_before_the_end():
     ]
 
 
-@pytest.mark.parametrize(("network", "groups_per_slot"), [("true", 1), ("false", "auto")])
-def test_reward_code_that_may_cost_money_gets_no_spare_rollouts(tmp_path, monkeypatch, network, groups_per_slot):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("P2PRL_REWARD__NETWORK", network)
-    Path("judge.py").write_text(
-        "def reward(completions, **_):\n    return [float(len(each)) for each in completions]\n"
-    )
-    Path("rows.jsonl").write_text("".join(json.dumps({"prompt": f"{row}+1="}) + "\n" for row in range(60)))
-    options = ["--model", "builtin:addition", "--data", "rows.jsonl", "--reward", "judge.py"]
-    result = CliRunner().invoke(group, ["--home", str(tmp_path / "home"), "recipe", "new", "judged", *options])
-    assert result.exit_code == 0, result.output
-    learner = recipes.load(Path("judged.toml")).learner
-    assert learner.surplus == groups_per_slot
-
-
 @pytest.mark.parametrize(("num_digits", "needs"), [(40, recipes.NEEDS), (64, "0.10.0")])
 def test_a_recipe_with_a_long_commit_needs_a_release_that_reads_it(num_digits, needs):
     source = f"hf:people/model@{'a' * num_digits}"

@@ -8,6 +8,8 @@ from statistics import fmean
 import pytest
 from msgspec.structs import replace
 
+from p2prl.allocation import bottleneck
+from p2prl.config import NodeConfig, RewardSection
 from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.learner.batch import BatchBuilder
 from p2prl.learning_signal import EqualRewards
@@ -140,3 +142,42 @@ def test_screening_keeps_the_equal_rewards_that_the_trainer_learns_from(monkeypa
         assert (failed, solved) == (declared.all or declared.short_failures, declared.all)
 
     play(replace(SWARM, num_nodes=4, learning=replace(LEARNING, is_dictated=False)), program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("surplus", "searches"), [("auto", False), (4, True)])
+def test_a_leader_whose_judge_may_cost_money_searches_only_if_the_recipe_names_a_surplus(
+    monkeypatch, surplus, searches
+):
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.9)
+    monkeypatch.setattr("tests.sim.life.NodeConfig", partial(NodeConfig, reward=RewardSection(network=True)))
+
+    async def program(swarm):
+        versions = await last_versions(swarm, 40, after=0)
+        made_per_trained = len(swarm.recorder.made) / sum(len(each.group_ids) for each in versions)
+        assert made_per_trained > 2 if searches else made_per_trained < 1.25
+
+    play(replace(SWARM, learning=replace(LEARNING, scorers=(0, 1), surplus=surplus)), program)
+
+
+@pytest.mark.slow
+def test_a_crowd_stops_searching_a_task_that_is_solved_and_resumes_when_groups_teach_again(monkeypatch):
+    monkeypatch.setattr("p2prl.allocation.supply.MAX_BARREN", 200)
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 1.0)
+
+    async def groups_per_s(swarm):
+        before = len(swarm.recorder.made)
+        await asyncio.sleep(60)
+        return (len(swarm.recorder.made) - before) / 60
+
+    async def program(swarm):
+        await asyncio.sleep(150)
+        rate = await groups_per_s(swarm)
+        assert rate < 2.5 * LEARNING.groups_per_step / pace.generate_s  # the speed of one machine, times 2.5
+        assert bottleneck.needs_workers(swarm.chain()[-1].manifest.metrics) is False
+        monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.9)
+        await asyncio.sleep(100)
+        assert all(each.manifest.screened_out for each in swarm.chain()[-3:])
+
+    pace = Pace(step_s=0.2, generate_s=2.0)
+    play(replace(SWARM, num_nodes=9, pace=pace, learning=replace(LEARNING, surplus="auto")), program)
