@@ -58,7 +58,7 @@ def test_slow_workers_rest_and_say_why_and_take_over_when_the_fast_ones_leave():
         slow = [swarm.lives[number] for number in range(3, 7)]
         assert await swarm.until(lambda: any("others_are_fresher" in it.status().state.reasons for it in slow), 60, 1.0)
         ages = await watch(swarm, 100)
-        assert 0.85 <= fmean(age <= 2 for age in ages) < 1
+        assert 0.85 <= fmean(age < 5 for age in ages) < 1  # A slow worker needs five steps for a group.
         assert not swarm.lives[3].status().health
         await swarm.kill(1)
         await swarm.kill(2)

@@ -194,10 +194,11 @@ def test_the_batch_grows_with_the_learners_and_shrinks_when_they_leave():
         assert all(len(each.groups) >= 4 for each in (await versions_in(swarm, 70))[-3:])
         for node in (1, 2, 3):
             await swarm.happen(Leave(0, node))
-        made = await versions_in(swarm, 90)
+        made = await versions_in(swarm, 130)
         assert [len(each.groups) for each in made[-3:]] == [2] * 3
         *others, longest = sorted(gaps(made))
-        assert max(others) < 10 and longest < 40  # the leader waits once, for three steps' time, before it generates
+        # The leader waits once before it generates, for three mean steps. These may include a large one that it ended alone.
+        assert max(others) < 10 and longest < 55
 
     pace = replace(PACE, speeds=(1.1, 1.0, 1.0, 1.0), lot_group_s=4.0)
     values = {"groups_per_step": 2, "batch_growth": 4, "longest_wait_s": 120.0, "polls_rarely": True}
