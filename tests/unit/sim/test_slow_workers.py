@@ -139,14 +139,17 @@ def test_equal_machines_at_20_and_400_ms_contribute_alike_unless_there_is_a_surp
         since = swarm.now
         await asyncio.sleep(25)
         assert swarm.leader() == 0
-        return swarm.trained_by(since)
+        # Which of a step's groups are trained on, and which are only compared, depends on their rewards.
+        compared = {prefix for each in swarm.chain() if each.at >= since for prefix in each.manifest.screened_out}
+        makers = (made.node for group_id, made in swarm.recorder.made.items() if group_id[:8] in compared)
+        return swarm.trained_by(since) + Counter(makers)
 
     pace = Pace(step_s=0.25, generate_s=0.05, follow_s=0.02, load_s=0.01, group_s=group_s, speeds=(2.0, 1.0, 1.0))
     learning = Learning(groups_per_step=4, max_in_flight=max_in_flight, surplus=surplus, batch_growth=1)
     near = Conditions(latency_s=0.01, jitter_s=0.001)
-    trained = play(Scenario(3, 1e3, 1, near, pace=pace, learning=learning, links={2: Link(0.19)}), program)
-    print(trained)
-    assert lowest < trained[1] / trained[2] < highest
+    used = play(Scenario(3, 1e3, 1, near, pace=pace, learning=learning, links={2: Link(0.19)}), program)
+    print(used)
+    assert lowest < used[1] / used[2] < highest
 
 
 def test_a_worker_whose_groups_come_too_late_is_told_so_and_counts_each_once() -> None:
