@@ -1,4 +1,4 @@
-# The tests of families and engines with the newest releases of the libraries, and with the oldest that are allowed.
+# The tests of families and engines with the newest releases of the libraries.
 name: libraries
 on:
   schedule:
@@ -10,16 +10,12 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        age: [newest, oldest]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
       - run: bin/setup-venv tasks,dev
-      - run: bin/test-libraries ${{ matrix.age }}
+      - run: bin/test-libraries
         env:
           PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu

@@ -118,9 +118,6 @@ def convert(gguf: Path, folder: Path, progress: Callable[[str], None]) -> Any:
         raise ConfigError(
             f"the GGUF model doesn't fit its architecture ({mismatched[0]} and {len(mismatched) - 1} more); use another"
         )
-    has_own_end_token = isinstance(config.eos_token_id, int) and config.eos_token_id != config.bos_token_id
-    if has_own_end_token and tokenizer.eos_token_id == config.bos_token_id:  # transformers 5.15 confuses the two
-        tokenizer.eos_token = tokenizer.convert_ids_to_tokens(config.eos_token_id)
     config.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return model

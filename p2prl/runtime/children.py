@@ -181,7 +181,7 @@ class Child:
 
     async def _spawn(self, pipe: int) -> Process | Forked:
         environ = {**os.environ, **self._environ}
-        # On a GPU, torch would compile a product in the rotary embeddings of transformers before 5.19.
+        # On a GPU, torch would compile some products at their first use.
         if not has_compiler():
             environ.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
         has_own_python_path = "PYTHONPATH" in self._environ

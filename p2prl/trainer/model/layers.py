@@ -108,9 +108,7 @@ def checkpoint_layers(module: nn.Module, *, is_on: bool = True) -> None:
     if not can_checkpoint(module):
         raise LearnerError("this model has no gradient checkpointing; set learner.gradient_checkpointing = false")
     if not any(getattr(layer, "gradient_checkpointing", False) for layer in module.modules()):  # Each call adds a hook.
-        # Older releases of transformers have only the second name.
-        enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
-        enable({"use_reentrant": False})
+        model.activation_checkpointing_enable({"use_reentrant": False})
     for layer in module.modules():
         if getattr(layer, "gradient_checkpointing", False):
             layer.training = is_on

@@ -193,7 +193,7 @@ def test_an_installed_package_leaves_the_users_versions_alone(machine: Machine, 
     machine.packages |= {"torch": "2.11.0", "hivemind": "1.1.12"}
     assert installer.main("lora") == 0
     (command,) = machine.commands
-    assert command.endswith("peft>=0.18.1") and "\npeft==" in machine.lock and "\ntorch==" not in machine.lock
+    assert command.endswith("peft>=0.22") and "\npeft==" in machine.lock and "\ntorch==" not in machine.lock
 
 
 @pytest.mark.parametrize(
