@@ -270,7 +270,10 @@ def test_56_a_forged_best_completion_is_in_every_audit(memory_path: Path, monkey
             await siege.until(lambda: any(worker == me and is_forged for worker, _, is_forged, _ in audited), 120)
             audited.clear()
             await siege.until(lambda: shuts_out(siege, siege.life(3)), 120)
-            assert all(best == 1.0 and is_forged for worker, _, is_forged, best in audited if worker == me)
+            own = [(is_forged, best) for worker, _, is_forged, best in audited if worker == me]
+            assert {best for _, best in own} == {1.0}
+            # One typed answer in a hundred is no forgery, since its random numbers give it too.
+            assert sum(not is_forged for is_forged, _ in own) <= 1 < len(own)
             assert {size for _, size, *_ in audited} == {4}
             assert not any(shuts_out(siege, siege.life(number)) for number in (1, 2))
 

@@ -46,7 +46,8 @@ def test_friends_surplus_is_screened_and_the_reported_reward_stays_unbiased(monk
         assert median(each.metrics["wall_s"] for each in versions) == 4.0 and mean_of(versions, "wait_s") < 0.75
         rewards = [step_row(each).reward_mean for each in versions]
         assert rewards == pytest.approx([each.metrics["reward_mean"] for each in versions])
-        assert (fmean(rewards) + 5) / 20 > 0.85 if scorers else fmean(rewards) > 0.85
+        # The true share of 0.9 has a standard error of 0.027 here. Groups with a gradient have one of 0.71.
+        assert (fmean(rewards) + 5) / 20 > 0.81 if scorers else fmean(rewards) > 0.81
         assert mean_of(versions, "age_mean") < 4
         assert not any(made.node == 0 and made.at > began_at for made in swarm.recorder.made.values())
         assert leader.engine.busy_s[Load] == loads_s
@@ -222,7 +223,7 @@ def test_the_surplus_stops_growing_where_the_judge_or_the_leaders_link_does_not_
         assert mean_of(versions, "wait_s") < 1.0 and mean_of(versions, "age_mean") < 8
         assert mode(bottleneck.stated_in(each.metrics).stage for each in versions) == stage
 
-    scenario = replace(SWARM, pace=replace(PACE, group_s=0.1), learning=replace(LEARNING, scorers=(0,)))
+    scenario = replace(SWARM, pace=replace(PACE, group_s=0.1), learning=replace(LEARNING, scorers=(0,), surplus=256))
     play(scenario if stage == "scoring" else replace(scenario, links={0: Link(down=300)}), program)
 
 
