@@ -155,8 +155,10 @@ def test_100_samplers_draw_little_in_vain() -> None:
     print(f"{trace.in_vain:.1%} of {trace.groups.made} groups were drawn in vain, in {len(trace.chain)} versions")
     assert trace.in_vain < 0.05
     assert sum(len(end.waiting) for end in trace.ends) < 6 * len(trace.chain[-1].groups)
-    num_trained = sum(len(step.groups) for step in trace.chain if step.at > 40.0)
-    assert num_trained > 0.9 * LEARNING.groups_per_step * 80.0 / 1.6, "slower than one busy learner"
+    late = [step for step in trace.chain if step.at > 40.0]
+    num_teaching = sum(len(step.groups) - step.manifest.metrics["equal_reward_groups"] for step in late)
+    # Without a search, at most half of the pairs of completions would differ in their rewards.
+    assert num_teaching > 0.9 * LEARNING.groups_per_step / 2 * 80.0 / 1.6, "slower than one busy learner"
 
 
 def test_members_divide_the_groups_in_flight_by_their_speed_and_other_workers_have_no_cap():
