@@ -5,11 +5,11 @@ import runpy
 from p2prl.rollout.vllm.weights import Folders
 
 if __name__ == "__main__":
-    folder_of = Folders._folder_of
+    folder_of = Folders.__call__
 
-    def keeping_later(self, weights, step):
-        self._keeps_base = step >= 5
-        return folder_of(self, weights, step)
+    def keeping_later(self, weights, version):
+        self._keeps_base = version.step >= 5
+        return folder_of(self, weights, version)
 
-    Folders._folder_of = keeping_later
+    Folders.__call__ = keeping_later
     runpy.run_module("p2prl.rollout.engine_process", run_name="__main__")

@@ -672,6 +672,7 @@ class Swarm:
                     version=str(version),
                     term=version.term,
                     step=version.step,
+                    num_equal=int(manifest.metrics.get("equal_reward_groups", 0)),
                     learner=self._number_of[manifest.learner],
                     groups=tuple(whole.get(group, group.hex()) for group in manifest.group_ids),
                     at=manifest.published_at - self.world.clock.unix() + self.world.clock.monotonic(),

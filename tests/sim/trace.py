@@ -46,6 +46,7 @@ class Step(msgspec.Struct, frozen=True):
     shares: dict[int, int] = {}  # groups by the node that computed their gradient
     parts: tuple[tuple[int, bool], ...] = ()  # the node of each, and whether it was checked
     optimiser_steps: int = 0  # that its leader's optimiser has seen
+    num_equal: int = 0  # groups whose rewards are all equal
 
 
 class Fall(msgspec.Struct, frozen=True):

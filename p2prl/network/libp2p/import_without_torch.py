@@ -7,6 +7,7 @@ hivemind already keeps what it has.
 
 import importlib
 import importlib.util
+import multiprocessing
 import os
 import sys
 import warnings
@@ -28,9 +29,14 @@ def import_hivemind() -> None:
         stand_in = ModuleType(module, f"Stands in for {module}, which needs torch.")
         setattr(stand_in, name, _placeholder(module, name))
         sys.modules[module] = stand_in
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # users can't fix hivemind's deprecation warnings
-        importlib.import_module("hivemind.dht")
+    # hivemind makes a lock at its import. With another start method, that would take a process which tracks the lock.
+    start_method = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method("fork", force=True)
+    try:
+        with warnings.catch_warnings(action="ignore"):  # users can't fix hivemind's deprecation warnings
+            importlib.import_module("hivemind.dht")
+    finally:
+        multiprocessing.set_start_method(start_method, force=True)
 
 
 def _placeholder(module: str, name: str) -> type:

@@ -454,7 +454,8 @@ class Policy:
     def gradient_l1(self, gradient: Gradient) -> float:
         """Like `gradient_norm`, for the sum of absolute values."""
         slices = chain.from_iterable(map(slices_of, gradient))
-        return sum(self.ranks.all_gather(sum(torch.linalg.vector_norm(value, 1).item() for value in slices)))
+        norms = [torch.linalg.vector_norm(value, 1, dtype=torch.float64).item() for value in slices]
+        return sum(self.ranks.all_gather(sum(norms)))
 
     def apply(self, gradient: Gradient, learning_rate: float) -> None:
         """Make one optimiser step of the master weights with this learning rate, and round them."""

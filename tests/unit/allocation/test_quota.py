@@ -156,7 +156,7 @@ def test_100_samplers_draw_little_in_vain() -> None:
     assert trace.in_vain < 0.05
     assert sum(len(end.waiting) for end in trace.ends) < 6 * len(trace.chain[-1].groups)
     late = [step for step in trace.chain if step.at > 40.0]
-    num_teaching = sum(len(step.groups) - step.manifest.metrics["equal_reward_groups"] for step in late)
+    num_teaching = sum(len(step.groups) - step.num_equal for step in late)
     # Without a search, at most half of the pairs of completions would differ in their rewards.
     assert num_teaching > 0.9 * LEARNING.groups_per_step / 2 * 80.0 / 1.6, "slower than one busy learner"
 

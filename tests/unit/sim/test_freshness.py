@@ -100,4 +100,4 @@ def test_40_slow_workers_leave_most_groups_fresh():
         assert 0.85 <= share < 1
         assert len(ages) >= 0.95 * 720
 
-    play(crowd(40, 10.0), program)
+    play(crowd(40, 10.0, surplus=4), program)  # Without a cap, the search would need the slow workers too.

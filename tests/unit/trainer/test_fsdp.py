@@ -153,7 +153,7 @@ def automatic_steps(ranks: Ranks, folder: Path) -> Any:
     with patch("p2prl.trainer.automatic_rate.NOISE_SHARE", 1e-2):
         *_, last = (train(learner, step_for(policy)) for _ in range(2))
     assert last.metrics["automatic_lr"] < 1e-4
-    return last.version, last.metrics["automatic_lr"]
+    return last.version, f"{last.metrics['automatic_lr']:.9g}"
 
 
 def failures(ranks: Ranks, folder: Path) -> list[Any]:

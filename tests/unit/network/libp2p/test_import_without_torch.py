@@ -20,6 +20,14 @@ def test_the_daemon_loads_no_torch(room: str) -> None:
     assert _run(script) == "[]"
 
 
+def test_the_import_starts_no_process_and_chooses_no_start_method() -> None:
+    script = (
+        "import multiprocessing, psutil, p2prl.network.libp2p.transport\n"
+        "print(psutil.Process().children(), multiprocessing.get_start_method(allow_none=True))"
+    )
+    assert _run(script) == "[] None"
+
+
 def test_a_placeholder_raises_when_it_is_used() -> None:
     script = (
         "import p2prl.network.libp2p\nfrom hivemind.utils import MPFuture\n"
