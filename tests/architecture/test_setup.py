@@ -13,7 +13,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
-TOOLS = ("bash", "cat", "cksum", "dirname", "rm", "mktemp", "grep", "sha256sum", "mv", "mkdir", "cp")
+TOOLS = ("bash", "cat", "cksum", "dirname", "rm", "mktemp", "grep", "sha256sum", "mv", "mkdir", "cp", "ls")
 
 
 @pytest.fixture
@@ -104,6 +104,16 @@ def test_an_update_of_the_pins_reaches_every_extra_that_is_installed(checkout):
     (checkout / "configs/constraints.txt").write_text("torch==3\n")
     assert set_up(checkout, "tasks").returncode == 0
     assert set_up(checkout, "vllm", NO_NETWORK="1").returncode == 0
+
+
+@pytest.mark.parametrize(("former", "later"), [("amd", "vllm"), ("nvidia", "amd")])
+def test_an_update_keeps_only_the_extra_of_the_later_card(checkout, former, later):
+    with_uv(checkout)
+    assert set_up(checkout, f"tasks,{former}").returncode == 0
+    os.utime(checkout / f".venv/.p2prl-{former}", (0, 0))
+    assert set_up(checkout, later).returncode == 0
+    (checkout / "configs/constraints.txt").write_text("torch==3\n")
+    assert set_up(checkout, "tasks").returncode == 0 and stamps(checkout) == {".p2prl-tasks", f".p2prl-{later}"}
 
 
 def test_a_python_without_its_module_venv_is_handed_to_uv(checkout: Path) -> None:
