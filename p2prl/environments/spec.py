@@ -119,7 +119,7 @@ def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> En
     if spec.same_python and spec.same_python != python:
         raise ConfigError(
             f"the recipe wants Python {spec.same_python} on every node (same_python), this is {python}. Its owner can "
-            f"move the run with `p2prl recipe continue --set environment.same_python={python}`"
+            f"move the run with `p2prl recipe continue --set 'environment.same_python=\"{python}\"'`"
         )
     if spec.has_tools and spec.tools_revision == 1:
         raise ConfigError("tools of revision 1 no longer run. Upgrade the recipe with `p2prl recipe continue`")

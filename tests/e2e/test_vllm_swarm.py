@@ -21,6 +21,7 @@ START_S, TRAIN_S = 420.0, 420.0  # on two cores that have other work too
 # A node may have four groups in flight and a step takes six: no step without groups of both nodes.
 FEW = {
     "invite_only = true": 'invite_only = true\nadmission_key = "5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a"',
+    'surplus = "auto"': "surplus = 1",
     "group_size = 8": "group_size = 4",
     "max_new_tokens = 32": "max_new_tokens = 12",
     "groups_per_step = 8": "groups_per_step = 6",
