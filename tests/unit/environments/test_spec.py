@@ -1,4 +1,5 @@
 import platform
+import shlex
 import tomllib
 from pathlib import Path
 
@@ -44,6 +45,13 @@ def test_an_environment_that_differs_between_pythons_needs_same_python(name: str
     assert open_environment(spec(text + f'same_python = "{here}"')).prompt(1)
     with pytest.raises(ConfigError, match=f"wants Python {here} on every node .*, this is 3.99"):
         open_environment(spec(text + f'same_python = "{here}"'), python="3.99")
+
+
+def test_the_advice_for_another_python_sets_a_value_that_a_recipe_takes():
+    with pytest.raises(ConfigError) as refused:
+        open_environment(Spec((Member("addition"),), same_python="3.11"), python="3.14")
+    *_, setting = shlex.split(str(refused.value).split("`")[1])
+    assert tomllib.loads(setting) == {"environment": {"same_python": "3.14"}}
 
 
 def test_a_composite_with_such_a_part_is_refused_too() -> None:
