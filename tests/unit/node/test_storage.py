@@ -9,6 +9,7 @@ import pytest
 
 from p2prl.cli.swarm.join import remember_run
 from p2prl.config import NodeConfig, StorageSection
+from p2prl.errors import PeerError
 from p2prl.evaluation.best import find_best, keep_if_best
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import state_hash
@@ -194,5 +195,13 @@ def test_twenty_successors_stay_within_the_limit(home, chain):
 
 def test_reading_other_recipes_records_leaves_no_garbage_in_memory(home, chain):
     versions = read_versions(home)
-    gc.collect()
-    assert versions.num_unread() == 0 and gc.collect() < len(chain)
+
+    def num_errors():
+        return sum(issubclass(type(each), PeerError) for each in gc.get_objects())
+
+    gc.disable()  # Errors in a cycle then stay, and can be counted.
+    try:
+        before = num_errors()
+        assert versions.num_unread() == 0 and num_errors() <= before
+    finally:
+        gc.enable()
