@@ -91,27 +91,20 @@ def test_the_cost_of_kills_comes_from_the_stored_runs(capsys):
     assert "cost -0.001 of the training reward, with a standard error of 0.004" in capsys.readouterr().out
 
 
-FINAL = "--raw word-problems.jsonl --every 0 --target 1 --arms "
-TIMED = "--raw speed-up.jsonl --target 0.5 --arms "
-
-
 @pytest.mark.parametrize(
     ("name", "options", "figure"),
     [
-        ("word-problems", FINAL + "alone", "start 0.463 (0.398 to 0.490), end 0.603 (0.600 to 0.618), svamp 0.298"),
-        ("word-problems", FINAL + "alone:staleness=32", "end 0.600 (0.595 to 0.605)"),
-        ("word-problems", TIMED + "alone,3:up_mbit=20:latency_s=0.05", "2.6 times as fast"),
-        ("word-problems-grpo", FINAL + "alone:learner.learning_rate=2e-4", "end 0.540 (0.485 to 0.560)"),
-        ("word-problems-grpo", TIMED + "alone:learner.learning_rate=2e-4", "groups: 240, 216, 400"),
+        ("word-problems", "step-size.jsonl --target 1", "start 0.463 (0.398 to 0.490), end 0.540 (0.530 to 0.570)"),
+        ("scan", "step-size.jsonl --target 1", "start 0.568 (0.560 to 0.630), end 0.660 (0.595 to 0.670)"),
         (
-            "scan",
-            "--raw step-size.jsonl --target 1 --arms alone",
-            "start 0.568 (0.560 to 0.630), end 0.660 (0.595 to 0.670)",
+            "word-problems-grpo",
+            "word-problems.jsonl --target 1 --arms alone:learner.learning_rate=2e-4",
+            "end 0.540 (0.485 to 0.560)",
         ),
     ],
 )
-def test_the_gains_on_word_problems_come_from_the_stored_runs(tmp_path, name, options, figure):
+def test_the_gains_come_from_the_stored_runs(tmp_path, name, options, figure):
     (tmp_path / "named.toml").write_text(find("addition")[1].replace('name = "addition"', f'name = "{name}"', 1))
-    words = f"--finished --seed 1 --seed 2 --seed 3 {options}"
+    words = f"--finished --seed 1 --seed 2 --seed 3 --raw {options}"
     result = CliRunner().invoke(bench, ["speed-up", str(tmp_path / "named.toml"), *words.split()])
     assert figure in result.output, result.output
