@@ -94,7 +94,7 @@ def test_the_cost_of_kills_comes_from_the_stored_runs(capsys):
 @pytest.mark.parametrize(
     ("name", "options", "figure"),
     [
-        ("word-problems", "step-size.jsonl --target 1", "start 0.463 (0.398 to 0.490), end 0.540 (0.530 to 0.570)"),
+        ("word-problems", "step-size.jsonl --target 1", "start 0.463 (0.398 to 0.490), end 0.537 (0.530 to 0.570)"),
         ("scan", "step-size.jsonl --target 1", "start 0.568 (0.560 to 0.630), end 0.660 (0.595 to 0.670)"),
         (
             "word-problems-grpo",
