@@ -48,7 +48,7 @@ class Workers(NamedTuple):
     latency_s: float = 0.0  # Rollouts take this long to reach the leader.
     up_mbit: float = 0.0  # With 0, other transfers take no time.
     speed: float = 1.0  # This is relative to the leader.
-    helpers: int = -1  # This many of them may compute gradients; -1 means all.
+    helpers: int = -1  # This many of them may compute gradients; -1 means all, as among friends.
 
 
 @dataclass
@@ -79,7 +79,8 @@ class VirtualSwarm:
         self._latency_s = workers.latency_s
         self._up_mbit = workers.up_mbit
         self._slowness = 1 / workers.speed
-        self._controller = Controller(recipe, LEADER, Delays())
+        self._is_public = workers.helpers >= 0
+        self._controller = Controller(recipe, LEADER, Delays(), is_stranger=self._is_stranger)
         self._quota = quota.initial_quota(recipe.learner, num_workers + 1)
         self._size = recipe.sampling.group_size
         self._machines = {
@@ -184,6 +185,9 @@ class VirtualSwarm:
         self._controller.resize_batch([*sizes.values()], workers, dict.fromkeys(self._members, claim))
         return metrics | {"learners": 1 + len(members)}
 
+    def _is_stranger(self, peer: str) -> bool:
+        return self._is_public and peer != LEADER
+
     def _slowness_of(self, peer: str) -> float:
         return 1.0 if peer == LEADER else self._slowness
 
@@ -226,7 +230,12 @@ class VirtualSwarm:
                     self._scoring_s += sent.scoring_s
             entries = [
                 batch_selection.Entry(
-                    name, sent.worker, self._age(sent.group), 0.0, num_waited=step - (sent.seen_at or 0)
+                    name,
+                    sent.worker,
+                    self._age(sent.group),
+                    0.0,
+                    num_waited=step - (sent.seen_at or 0),
+                    is_stranger=self._is_stranger(sent.worker),
                 )
                 for name, sent in arrived.items()
             ]

@@ -5,7 +5,7 @@ full of them. Helpers compute gradients only where the leader can't keep up with
 """
 
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean, median_high
 
 from p2prl.allocation import gradients
@@ -30,11 +30,19 @@ class Controller:
     The caller reports its measurements to `supply` and `timings`, and ends the supply's cycle after each step.
     """
 
-    def __init__(self, recipe: Recipe, leader: str, delays: Delays, *, may_pay: bool = False) -> None:
+    def __init__(
+        self,
+        recipe: Recipe,
+        leader: str,
+        delays: Delays,
+        *,
+        may_pay: bool = False,
+        is_stranger: Callable[[str], bool] = lambda worker: True,
+    ) -> None:
         self._learner = recipe.learner
         self.supply = Supply(recipe, may_pay)
         self.timings = Timings(leader)
-        self._demand = Demand(recipe.learner, delays)
+        self._demand = Demand(recipe.learner, delays, is_stranger)
         self._balances = BoundedDict[str, int](MAX_BALANCES)
         self.search_s = 0.0  # After a step, the leader waits this long for a batch full of groups with a gradient.
         self.lacks_searchers = False  # Batches lack groups with a gradient, although no worker is held back.

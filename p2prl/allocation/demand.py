@@ -11,7 +11,7 @@ lacks groups and the rations grow. A tier always keeps a small share, which also
 import itertools
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from statistics import fmean
 
 import msgspec
@@ -38,7 +38,7 @@ SLACK_DECAY = 0.3  # While no group is missing, the slack falls by this share du
 # A tier is rationed only if its groups are in flight this many times as long as the freshest ones.
 SLOW_TIER_RATIO = 1.75
 MOVING_SHARE = 1 / 4  # This share of the neighbouring tiers' workers may move into a tier by the next version.
-CAPPED_FROM_WORKERS = 3  # From this many workers on, each but the leader may fill only half of a batch.
+CAPPED_FROM_WORKERS = 3  # From this many workers on, a stranger of a public swarm may fill only half of a batch.
 
 
 class QueueState(msgspec.Struct, frozen=True):
@@ -112,7 +112,8 @@ class _Rations:
     begin 3. While no group is missing, the slack falls back towards 1 at the rate SLACK_DECAY.
     """
 
-    def __init__(self, delays: Delays) -> None:
+    def __init__(self, delays: Delays, is_stranger: Callable[[str], bool]) -> None:
+        self._is_stranger = is_stranger
         self._delays = delays
         self._arrivals = deque[Counter[str]](maxlen=SUPPLY_HISTORY)  # Each entry counts the arrivals of one step.
         self._rests = [False] * NUM_TIERS
@@ -148,20 +149,22 @@ class _Rations:
         return tuple(rations)
 
     def _shares(self, wanted: float, cap: float) -> list[float]:
-        """Return the share of a batch that each tier has lately supplied, with at most `cap` from one worker."""
+        """Return the share of a batch that each tier has lately supplied, with at most `cap` from one stranger."""
         shares = [0.0] * NUM_TIERS
         for worker, count in sum(self._arrivals, Counter[str]()).items():
             if (tier := self._delays.tier_of(worker)) is not None:
-                shares[tier] += min(cap, count / len(self._arrivals) / wanted)
+                shares[tier] += min(cap if self._is_stranger(worker) else 1.0, count / len(self._arrivals) / wanted)
         return shares
 
 
 class Demand:
     """Derives the next quotas from the supply."""
 
-    def __init__(self, learner: LearnerSection, delays: Delays) -> None:
+    def __init__(
+        self, learner: LearnerSection, delays: Delays, is_stranger: Callable[[str], bool] = lambda worker: True
+    ) -> None:
         self._learner = learner
-        self._rations = _Rations(delays)
+        self._rations = _Rations(delays, is_stranger)
         self._waits_since: float | None = None
         self._proven = _QuotaController(learner.max_age)
         self._new = _QuotaController(learner.max_age)

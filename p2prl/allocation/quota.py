@@ -129,7 +129,7 @@ def member_cap(member: str, speeds: Mapping[str, float], num_groups: int) -> flo
     """
     if not speeds.get(member):
         return math.inf
-    # One worker may fill only half of a batch, so slow members keep enough to fill the rest.
+    # A stranger may fill only half of a batch, so slow members keep enough to fill the rest.
     share = max(speeds[member] / sum(speeds.values()), 0.5 / len(speeds))
     return max(1.0, SHARED_IN_FLIGHT * num_groups * share)
 

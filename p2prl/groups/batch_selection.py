@@ -5,8 +5,8 @@ completions or the speed of its worker. Each group keeps one position in a rando
 give more chances to groups that arrive fresh. Groups that a step has passed over go first in the next one.
 
 * A batch has at most `groups_per_step` distinct groups. None is staler than `max_age`. The input order does not matter.
-* When three or more workers have groups, at most half of a batch comes from one of them. The leader is exempt,
-  since it would otherwise wait for slow workers.
+* When three or more workers have groups, at most half of a batch comes from one stranger of a public swarm. Friends and
+  learners have no such limit: they could lead anyway, and it would make a fast one wait for slow workers.
 * New workers (those with few verified groups) together fill at most a quarter, because identities cost nothing. The cap is
   lifted when no other worker has had groups for `longest_wait_s`.
 * That quarter goes first to the keys whose probation has come furthest, since a crowd that took turns would stay new for
@@ -15,7 +15,7 @@ give more chances to groups that arrive fresh. Groups that a step has passed ove
 
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 from blake3 import blake3
@@ -41,6 +41,7 @@ class Entry(msgspec.Struct, frozen=True):
     num_checked: int = 0  # a new worker's groups that were audited and trained on
     num_waited: int = 0  # versions since this leader first saw it
     reward_mean: float = 0.0  # Only screening reads this.
+    is_stranger: bool = True  # Its worker is neither a friend nor a learner.
 
     @property
     def source(self) -> str:
@@ -52,7 +53,6 @@ class SelectionRules(msgspec.Struct, frozen=True):
     longest_wait_s: float
     max_age: int
     num_awaited: int = 0  # while proven workers have delivered fewer groups, each of these may take `longest_wait_s`
-    leader: str | None = None  # This worker may fill any share of a batch.
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -73,14 +73,15 @@ def rules_of(recipe: Recipe) -> SelectionRules:
     )
 
 
-def num_left_to(leader: str, slots: Mapping[str, int], batch_size: int) -> int:
+def num_left_to(leader: str, slots: Mapping[str, int], batch_size: int, is_stranger: Callable[[str], bool]) -> int:
     """Return how many slots of a batch the leader must fill, given the number of each source's waiting groups.
 
     A source is a proven worker, or NEW for all new workers together.
-    Groups beyond a worker's share don't count. Neither do those of new workers, whose share needs the others' groups.
+    Groups beyond a stranger's share don't count. Neither do those of new workers, whose share needs the others' groups.
     """
     cap = max(1, batch_size // 2) if len(slots) >= CAPPED_FROM_WORKERS else batch_size
-    return batch_size - sum(min(num, cap) for source, num in slots.items() if source not in (leader, NEW))
+    others = {source: num for source, num in slots.items() if source not in (leader, NEW)}
+    return batch_size - sum(min(num, cap) if is_stranger(source) else num for source, num in others.items())
 
 
 def num_usable(entries: Iterable[Entry], rules: SelectionRules) -> tuple[int, int]:
@@ -104,7 +105,7 @@ def choose(
     if not usable:
         return Choice((), dropped, rules.longest_wait_s)
     usable = in_order(usable, secret)
-    batch = _fair(_new_first(usable), rules.groups_per_step, rules.leader)
+    batch = _fair(_new_first(usable), rules.groups_per_step)
     waited_s = now - max(since, min(entry.waiting_since for entry in usable))
     is_full = len(batch) >= rules.groups_per_step and not all(entry.is_new for entry in batch)
     # More time fills a batch that lacks groups, but not one that a worker's share or a newcomer's quota limits.
@@ -142,14 +143,14 @@ def _new_first(ordered: list[Entry]) -> list[Entry]:
     return [*new, *(entry for entry in ordered if not entry.is_new)]
 
 
-def _fair(ordered: list[Entry], limit: int, leader: str | None) -> list[Entry]:
-    """Return the first `limit` groups, at most half from one worker when there are three workers or more.
+def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
+    """Return the first `limit` groups, at most half from one stranger when there are three workers or more.
 
-    All new workers count as one, which has at most a quarter beside others. The leader has no limit.
+    All new workers count as one, which has at most a quarter beside others.
     """
     sources = {entry.source for entry in ordered}
-    worker_divisor = 2 if len(sources) >= CAPPED_FROM_WORKERS else 1
-    one_in = {source: 1 if source == leader else worker_divisor for source in sources} | (
+    stranger_divisor = 2 if len(sources) >= CAPPED_FROM_WORKERS else 1
+    one_in = {entry.source: stranger_divisor if entry.is_stranger else 1 for entry in ordered} | (
         {NEW: NEWCOMER_ONE_IN} if NEW in sources and len(sources) > 1 else {}
     )
     # A proven worker gets at least one slot.

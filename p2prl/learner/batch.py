@@ -43,6 +43,7 @@ class Waiting(NamedTuple):
     ages: dict[Hash, int | None]
     # These workers are new or suspected, and share one limit in each batch. Each has its number of checked groups.
     restricted: dict[str, int]
+    strangers: set[str]
     now: float
     unix: float
 
@@ -69,7 +70,7 @@ class BatchBuilder:
         self._groups = groups
         self._audits = audits
         self._controller = controller
-        self._rules = replace(batch_selection.rules_of(context.recipe), leader=context.me)
+        self._rules = batch_selection.rules_of(context.recipe)
         # The secret stays the same after a restart.
         self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
@@ -248,11 +249,14 @@ class BatchBuilder:
         rows = [row for row in rows if self._audits.may_choose(row.id) or ages[row.id] not in valid_ages]
         workers = list({row.worker for row in rows})
         restricted: dict[str, int] = {}
+        strangers = set[str]()
+        standing = self._context.trust.standing
         for start in range(0, len(workers), WORKERS_AT_ONCE):
-            for worker in filter(self._is_restricted, workers[start : start + WORKERS_AT_ONCE]):
-                restricted[worker] = self._context.trust.standing(worker).progress
+            some = workers[start : start + WORKERS_AT_ONCE]
+            restricted |= {worker: standing(worker).progress for worker in some if self._is_restricted(worker)}
+            strangers.update(worker for worker in some if standing(worker).is_stranger)
             await asyncio.sleep(0)
-        return Waiting(rows, ages, restricted, self._context.now(), self._context.unix())
+        return Waiting(rows, ages, restricted, strangers, self._context.now(), self._context.unix())
 
     def candidates(self, waiting: Waiting) -> list[batch_selection.Entry]:
         known = self._waiting_since
@@ -293,6 +297,7 @@ class BatchBuilder:
                 num_checked=waiting.restricted.get(row.worker, 0),
                 num_waited=head_step - self._first_seen[row.id],
                 reward_mean=row.reward_mean,
+                is_stranger=row.worker in waiting.strangers,
             )
             for row in waiting.rows
         ]

@@ -126,7 +126,11 @@ class LearnerLoop:
         self._engines = EngineCheck()
         self._archive = Archive(context)
         self._controller = Controller(
-            context.recipe, context.me, leadership.delays, may_pay=context.trust.rewards.may_call_judge
+            context.recipe,
+            context.me,
+            leadership.delays,
+            may_pay=context.trust.rewards.may_call_judge,
+            is_stranger=lambda worker: context.trust.standing(worker).is_stranger,
         )
         self._audits = DelegatedAudits(context, versions, leadership, groups, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)

@@ -305,7 +305,7 @@ class RolloutLoop:
         standing = self._context.trust.standing
         slots = {NEW if standing(worker).is_restricted else worker: num for worker, num in by_worker.items()}
         batch_size = self._leadership.quota().batch_size or recipe.learner.groups_per_step
-        return num_left_to(self._context.me, slots, batch_size)
+        return num_left_to(self._context.me, slots, batch_size, lambda worker: standing(worker).is_stranger)
 
     async def _wait_for_batches_below(self, number: int) -> None:
         """Wait until fewer than `number` batches are in flight. Re-raises errors of batches and background tasks."""

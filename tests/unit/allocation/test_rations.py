@@ -16,10 +16,10 @@ from tests import factories
 BATCH = 24
 
 
-def slow_share(fresh, num_slow=40, num_waiting=BATCH + 2, num_steps=1):
+def slow_share(fresh, num_slow=40, num_waiting=BATCH + 2, num_steps=1, are_strangers=True):
     """Return the share of a batch that slow workers may begin, while fresh ones send so many groups in each step."""
     delays = Delays()
-    demand = Demand(LearnerSection(groups_per_step=BATCH, max_age=256), delays)
+    demand = Demand(LearnerSection(groups_per_step=BATCH, max_age=256), delays, lambda worker: are_strangers)
     for number in range(num_slow):
         delays.observe(f"slow {number}", 24)
     for _ in range(num_steps):
@@ -43,6 +43,10 @@ def test_slow_workers_fill_what_fresh_ones_leave():
 
 def test_one_flooding_worker_cannot_make_the_others_rest():
     assert slow_share([500]) == pytest.approx(0.5, abs=0.05)
+
+
+def test_one_fast_friend_lets_slow_workers_rest():
+    assert slow_share([500], are_strangers=False) == pytest.approx(1 / 24)
 
 
 def test_rations_stop_limiting_while_groups_are_scarce():

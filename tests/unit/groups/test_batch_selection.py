@@ -33,13 +33,20 @@ def numbers(ids: tuple[bytes, ...]) -> list[int]:
     return [group_id[0] for group_id in ids]
 
 
-@given(st.dictionaries(st.sampled_from([NEW, "a", "b", "c"]), st.integers(1, 20)), st.integers(1, 16))
-def test_the_groups_that_are_left_to_the_leader_complete_a_batch(slots, size):
-    while (num_left := num_left_to("me", slots, size)) > slots.get("me", 0):
+@given(
+    st.dictionaries(st.sampled_from([NEW, "a", "b", "c"]), st.integers(1, 20)),
+    st.integers(1, 16),
+    st.sets(st.sampled_from("abc")),
+)
+def test_the_groups_that_are_left_to_the_leader_complete_a_batch(slots, size, strangers):
+    while (num_left := num_left_to("me", slots, size, strangers.__contains__)) > slots.get("me", 0):
         slots["me"] = num_left
     sources = enumerate(Counter(slots).elements())
-    waiting = [msgspec.structs.replace(entry(number, source), is_new=source == NEW) for number, source in sources]
-    assert len(choose(waiting, 0.0, SelectionRules(size, 10.0, 5, leader="me")).batch) == size
+    waiting = [
+        msgspec.structs.replace(entry(number, source), is_new=source == NEW, is_stranger=source in strangers)
+        for number, source in sources
+    ]
+    assert len(choose(waiting, 0.0, SelectionRules(size, 10.0, 5)).batch) == size
 
 
 entries = st.lists(
@@ -112,7 +119,7 @@ def test_a_small_batch_waits_its_time() -> None:
     assert choose(found, 13.0, RULES, since=12.0).wait_s == 9.0
 
 
-def test_one_peer_gets_at_most_half_of_a_step() -> None:
+def test_one_stranger_gets_at_most_half_of_a_step() -> None:
     crowd = [entry(number, "a") for number in range(10)]
     assert len(choose(crowd, 0.0, RULES).batch) == 4
     assert len(choose([*crowd, entry(20, "b", age=5)], 0.0, RULES).batch) == 4
@@ -121,6 +128,11 @@ def test_one_peer_gets_at_most_half_of_a_step() -> None:
     wide = SelectionRules(groups_per_step=8, longest_wait_s=10.0, max_age=5)
     assert choose(found, 0.0, wide).batch == ()
     assert len(choose(found, 10.0, wide).batch) == 4  # two of a, and what the others gave
+
+
+def test_a_friend_fills_what_slow_workers_leave_at_once():
+    fast = [msgspec.structs.replace(entry(number, "a"), is_stranger=False) for number in range(10)]
+    assert len(choose([*fast, entry(20, "b"), entry(21, "c")], 0.0, SelectionRules(8, 10.0, 5)).batch) == 8
 
 
 def test_what_is_too_old_or_unknown_is_dropped() -> None:
@@ -181,8 +193,8 @@ def test_the_newcomers_quarter_goes_to_the_keys_that_have_come_furthest() -> Non
     def waiting(worker, count, **values):
         return [Entry(f"{worker} {number}".encode(), worker, 0, 0.0, **values) for number in range(count)]
 
-    entries = waiting("leader", 16) + waiting("far", 2, is_new=True, num_checked=7, queued=50)
+    entries = waiting("leader", 16, is_stranger=False) + waiting("far", 2, is_new=True, num_checked=7, queued=50)
     entries += waiting("begun", 1, is_new=True, num_checked=1, queued=51)
     entries += [each for number in range(50) for each in waiting(f"key{number}", 4, is_new=True, queued=number)]
-    batch = choose(entries, 0.0, SelectionRules(16, 10.0, 8, leader="leader")).batch
+    batch = choose(entries, 0.0, SelectionRules(16, 10.0, 8)).batch
     assert [each.split()[0] for each in batch if b"leader" not in each] == [b"far", b"far", b"begun", b"key0"]

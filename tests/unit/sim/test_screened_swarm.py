@@ -177,7 +177,8 @@ def test_a_crowd_stops_searching_a_task_that_is_solved_and_resumes_when_groups_t
         assert bottleneck.needs_workers(swarm.chain()[-1].manifest.metrics) is False
         monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.9)
         await asyncio.sleep(100)
-        assert all(each.manifest.screened_out for each in swarm.chain()[-3:])
+        # About one step in ten finds no more groups waiting than its batch takes.
+        assert sum(bool(each.manifest.screened_out) for each in swarm.chain()[-20:]) >= 15
 
     pace = Pace(step_s=0.2, generate_s=2.0)
     play(replace(SWARM, num_nodes=9, pace=pace, learning=replace(LEARNING, surplus="auto")), program)

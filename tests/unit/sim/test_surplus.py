@@ -15,7 +15,7 @@ from p2prl.rollout.messages import Load
 from p2prl.versions.chain.credit import step_row
 from tests.sim import scripted_engine
 from tests.sim.memory_transport import Link
-from tests.sim.scenarios import Learning, Pace, Rest, Scenario
+from tests.sim.scenarios import Join, Learning, Pace, Rest, Scenario
 from tests.sim.swarm import Swarm, play
 from tests.unit.sim.test_screened_swarm import last_versions
 
@@ -118,6 +118,20 @@ def test_a_worker_who_barely_fills_the_batches_never_makes_the_leader_wait():
         ),
         program,
     )
+
+
+@pytest.mark.slow
+def test_two_slow_friends_beside_a_fast_one_never_make_the_leader_wait():
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 24, after=10)
+        assert swarm.lives[0].stores.leadership.leads
+        assert mean_of(versions, "wait_s") < 0.1 * PACE.step_s
+        assert {2, 3} <= swarm.trained_by(swarm.chain()[10].at).keys()
+
+    paces = {number: replace(PACE, group_s=group_s) for number, group_s in enumerate([6.0, 0.05, 12.0, 12.0])}
+    learning = replace(LEARNING, groups_per_step=8, committee=1)
+    later = tuple(Join(20.0, number) for number in (1, 2, 3))
+    play(replace(SWARM, num_learners=0, num_bootstraps=1, events=later, paces=paces, learning=learning), program)
 
 
 @pytest.mark.slow
