@@ -8,14 +8,15 @@ prompts, or to a fifth of the data if that is less. With an environment, the who
 that occurs ten times or more is then a game whose tasks `reset` draws, and its copies go into both sets.
 """
 
-import contextlib
 import json
 import re
 import shlex
 import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
+from functools import cache
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -42,6 +43,7 @@ from p2prl.data.prompt_template import (
 )
 from p2prl.data.readers import Row, read_rows
 from p2prl.data.references import ODD_SHARE, References
+from p2prl.data.replay import Replay
 from p2prl.data.split import HELD_OUT_SHARE, MIN_TEST_TASKS, held_out, more_to_hold_out, rank
 from p2prl.data.tables import Reading, folded
 from p2prl.errors import ConfigError
@@ -140,16 +142,17 @@ def _write(
     files: Sequence[DataFile], target: Path, options: ConvertOptions, guesses: Guesses, progress: Callable[[int], None]
 ) -> Converted:
     """A new run's test set is filled up, and a continued run's tasks stay on their sides."""
-    with target.open("wb") as output:
-        conversion = _Conversion(files, output, options, guesses, progress)
+    with target.open("wb") as output, ExitStack() as stack:
+        conversion = _Conversion(files, output, options, guesses, progress, stack)
         if options.earlier is not None:
-            reader = _Conversion(files, output, options, Guesses(), progress)  # its notes are not about the new data
+            # Its notes are not about the new data.
+            reader = _Conversion(files, output, options, Guesses(), progress, stack)
             return conversion.run(reader.sides_in(options.earlier))
         result = conversion.run({})
     if not (more := conversion.missing_test_tasks()):
         return result
-    with target.open("wb") as output:
-        return _Conversion(files, output, options, Guesses(), progress).run(dict.fromkeys(more, TEST))
+    with target.open("wb") as output, ExitStack() as stack:
+        return _Conversion(files, output, options, Guesses(), progress, stack).run(dict.fromkeys(more, TEST))
 
 
 class _Conversion:
@@ -160,9 +163,11 @@ class _Conversion:
         options: ConvertOptions,
         guesses: Guesses,
         progress: Callable[[int], None],
+        stack: ExitStack,
     ) -> None:
+        """`stack` closes the files that are read."""
         self._guesses = guesses
-        self._reading = Reading(
+        reading = Reading(
             known_columns(options.template, options.answer),
             options.encoding,
             options.sheet,
@@ -170,6 +175,8 @@ class _Conversion:
             images=options.images,
             gallery=options.gallery,
         )
+        folder = Path(output.name).parent
+        self._read = cache(lambda path: stack.enter_context(closing(Replay(read_rows(path, reading), folder))))
         self._num_words = Counter[str]()  # by column, of the text that no prompt already has
         self._tells = Counter[str]()  # by column, the cells that state the reference less those that don't
         self._files = files
@@ -235,7 +242,7 @@ class _Conversion:
 
     def _rows(self, files: Sequence[DataFile]) -> Iterator[tuple[str, Row]]:
         for file in files:
-            for outer in read_rows(file.path, self._reading):
+            for outer in self._read(file.path):
                 inner = enumerate(unnested(outer.columns, self._options.template), 1)
                 for row in [Row(f"item {number} in {outer.where}", each, outer.part) for number, each in inner] or [
                     outer
@@ -259,7 +266,7 @@ class _Conversion:
         with earlier.open("rb") as file:
             for stored in map(json.loads, file):
                 row = Row("", {name: cell for name, cell in stored.items() if name not in (*OWN_COLUMNS, CHAT, TOOLS)})
-                with contextlib.suppress(ConfigError):
+                with suppress(ConfigError):
                     text = _text_of(self._prompt(with_derived(self._layout, dict(row.columns)), row.where))
                     digest = _digest(self._task(row, text))
                     sides[digest] = TRAIN if sides.get(digest) == TRAIN else stored[SPLIT]

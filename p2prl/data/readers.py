@@ -7,7 +7,7 @@ import itertools
 import json
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -46,7 +46,7 @@ def suffix_of(name: str) -> str:
     return suffix if suffix in SUFFIXES else ""
 
 
-def read_rows(path: Path, reading: Reading) -> Iterator[Row]:
+def read_rows(path: Path, reading: Reading) -> Generator[Row]:
     suffix = suffix_of(path.name)
     if not suffix:
         advice = "save it as .xlsx or CSV" if path.suffix.lower() in (".xls", ".ods") else "convert it to one of them"
@@ -61,13 +61,15 @@ def read_rows(path: Path, reading: Reading) -> Iterator[Row]:
         rows = arrow_rows(path)
     else:
         rows = csv_rows(path, reading) if suffix in CSV_SUFFIXES else sheet_rows(path, reading)
+    file_name = path.name
+    folder = path.parent
     try:
         for location, value, part in rows:
-            where = f"{location} of {path.name}"
+            where = f"{location} of {file_name}"
             if not isinstance(value, dict):
                 raise ConfigError(f'{where} is not an object with columns; write it like {{"question": "..."}}')
             _check_size(value, where)
-            cells = read_images(value, where, reading, path.parent)
+            cells = read_images(value, where, reading, folder)
             if sum(len(cell) for cell in cells.values() if isinstance(cell, str)) > MAX_ROW_CHARACTERS:
                 raise _too_long(where)
             columns = {column_name(name): _plain(cell, where, reading) for name, cell in cells.items()}
@@ -99,7 +101,8 @@ def _check_size(row: Columns, where: str) -> None:
 def _plain(value: Any, where: str, reading: Reading, depth: int = 0) -> Any:
     """Return the value as JSON can hold it. NaN, which pandas writes for an empty cell, becomes None."""
     if isinstance(value, str):
-        return _LONE_SURROGATE.sub("?", value.replace("\r\n", "\n"))
+        text = value.replace("\r\n", "\n")
+        return text if text.isascii() else _LONE_SURROGATE.sub("?", text)
     if value is None or isinstance(value, int):
         return value
     if isinstance(value, float):

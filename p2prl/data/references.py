@@ -22,7 +22,7 @@ from p2prl.errors import ConfigError
 NUMBERINGS = {"text": "an option's text", "from_0": "a place counted from 0", "from_1": "a place counted from 1"}
 _PARTS = ("ground_truth", "aliases", "text", "value")  # of an answer that is an object
 ODD_SHARE = 10  # References of a kind don't decide for all if another kind is so many times as common.
-_FINAL_LINE = re.compile(r"(?:^|\s)####[ \t]*([^\n]+?)\s*\Z")
+_FINAL_LINE = re.compile(r"####(?<!\S####)[ \t]*([^\n]+?)\s*\Z")  # A search skips to a literal start quickly.
 _BOX = "\\boxed{"
 _QUANTITY = re.compile(r"[-+\u2212$€£ ]*([0-9](?:[0-9., \u00a0\u202f]*[0-9])?)(?:\s?[^0-9\\,]{1,8})?")
 _WITH_POINT = re.compile(r"(?:[1-9][0-9]{0,2}(?:[,\s][0-9]{3})+|[0-9]+)(?:\.[0-9]+)?")

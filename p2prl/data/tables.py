@@ -99,8 +99,8 @@ def _parsers(rows: Iterable[TableRow]) -> dict[str, list[Callable[[str], Any]]]:
     parsers: dict[str, list[Callable[[str], Any]]] = {}
     for _, row, _ in rows:
         for name, cell in row.items():
-            candidates = parsers.setdefault(name, [_number, _boolean, structure])
-            parsers[name] = [parse for parse in candidates if not cell or parse(cell) is not None]
+            if candidates := parsers.setdefault(name, [_number, _boolean, structure]):
+                parsers[name] = [parse for parse in candidates if not cell or parse(cell) is not None]
     return parsers
 
 

@@ -40,6 +40,8 @@ def _label(cells: Sequence[Any], above: Sequence[Any]) -> tuple[str, int]:
 
     A subtotal may also repeat the name of its section from the row above, as a merged cell does.
     """
+    if not any(_LABEL.fullmatch(str(cell).lower()) for cell in cells):  # Most rows end here.
+        return "", 0
     texts = [(str(cell), cell == upper) for cell, upper in itertools.zip_longest(cells, above) if cell is not None]
     words = [(text, is_same) for text, is_same in texts if any(map(str.isalpha, text)) or _EXPRESSION.search(text)]
     labels = [text.lower() for text, is_same in words if not is_same or _LABEL.fullmatch(text)]
