@@ -100,6 +100,9 @@ class Recoveries(msgspec.Struct, frozen=True):
             return cls(count=inherited)
         return cls(count=int(count), last_step=int(last_step), score=score, num_futile=int(num_futile))
 
+    def in_public(self, inherited: int) -> Recoveries:
+        return msgspec.structs.replace(self, count=min(self.count, inherited + MAX_PUBLIC_RECOVERIES))
+
     def in_metrics(self) -> dict[str, float]:
         values = map(float, msgspec.structs.astuple(self))
         return dict(zip(RECOVERY_METRICS, values, strict=True)) if self.last_step else {}

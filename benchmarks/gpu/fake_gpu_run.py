@@ -190,7 +190,7 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
     assert not reply.report.metrics["skipped"], reply.notes
     trainer.handle(end_turn)
     yield "step"
-    if recipe.plans_sharing:  # The brake's probe runs too, in a request of its own.
+    if recipe.plans_sharing:
         step = StepInput((group(8, 8, policy.version),), (b"c" * 32,), ((0,),), policy.version, 1, 1.0)
         trainer.handle(protocol.Add(0, step, True))
         trainer.handle(protocol.Train(0, step, snapshot=str(snapshot), is_summed=True))

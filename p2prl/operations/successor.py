@@ -577,8 +577,10 @@ def _num_recoveries(versions: StoredVersions, draft: Recipe) -> int:
     )
     if before != after:
         return 0
-    stated = (Recoveries.of(each.metrics, each.version.step).count for each in versions.chain)
-    return max([parent.parent.recoveries, *(stated if parent.undoes_collapses else ())])
+    inherited = parent.parent.recoveries
+    stated = (Recoveries.of(each.metrics, each.version.step) for each in versions.chain if parent.undoes_collapses)
+    counts = (each.in_public(inherited).count if parent.learner.founder else each.count for each in stated)
+    return max([inherited, *counts])
 
 
 def _write_back(path: Path, text: str, reporter: Reporter) -> None:

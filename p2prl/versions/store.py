@@ -33,7 +33,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.database import Database
 from p2prl.runtime.memory_files import MemoryFiles
-from p2prl.step_records import MAX_PUBLIC_RECOVERIES, Recoveries, StepReport
+from p2prl.step_records import Recoveries, StepReport
 from p2prl.versions.chain import publish_plan, retention
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import decode_stored_manifest, step_row
@@ -250,8 +250,7 @@ class Versions:
         head = self.manifest(self.head_id)
         metrics = head.metrics if head and recipe.undoes_collapses else {}
         stated = Recoveries.of(metrics, self.head.step, recipe.parent.recoveries)
-        count = min(stated.count, recipe.parent.recoveries + MAX_PUBLIC_RECOVERIES)
-        return msgspec.structs.replace(stated, count=count) if recipe.learner.founder else stated
+        return stated.in_public(recipe.parent.recoveries) if recipe.learner.founder else stated
 
     @property
     def restart_step(self) -> int:

@@ -61,7 +61,7 @@ def continue_(
     \b
     For example:
       p2prl recipe continue mine.toml
-      p2prl recipe continue --set learner.learning_rate=5e-7
+      p2prl recipe continue --set learner.learning_rate=5e-5
       p2prl recipe continue --version 120      go back to an earlier version
     """
     from p2prl.core.runs import find_run

@@ -4,7 +4,8 @@ The published scores only raise a suspicion. The leader's own engine then scores
 after the other. So neither a member's false scores nor a change in the judge can cause a recovery. A leader without a
 working engine waits for more scores instead, and requires that the rewards of its own batches have fallen too.
 
-In a public swarm, the leader undoes only the run's first collapse if other learners could stop it for a further one.
+In a public swarm, the leader undoes the run's first collapse at once. After a further one, it leaves other learners time to
+stop it. They do that only for a deep fall, so it undoes whatever they have let pass.
 
 The score must be absolute (`evaluation/levels.py`), since a ranking's level falls as the model improves. The restored version
 is a verified ancestor of a valid head, and thus never one that the owner has revoked.
@@ -35,6 +36,7 @@ from p2prl.versions.weight_files import why_state_invalid
 MAX_PAUSE = 16  # A suspicion that the leader can't confirm is checked again after at most so many evaluations.
 NEAR_SHARE = 0.25  # A version that lacks at most this share of the run's gain is as good as the best one.
 PATIENCE = 8  # If no peer supplies the best version for so many evaluations, the best one that is here will do.
+LEFT_TO_VALIDATORS = 8  # For so many evaluations, other learners may stop a public leader for a further collapse.
 RECENT = 32  # The newest scores are looked for among so many scheduled evaluations.
 UNSCORED_EVALUATIONS = 4  # A leader without an engine waits until so many in a row show a collapse.
 MORE_PROMPTS = 4  # Held-out scores that leave a collapse in doubt are followed by this multiple of training prompts.
@@ -94,7 +96,8 @@ class CollapseRecovery:
             return
         self._examined = store.history
         try:
-            target = self._suspicion(UNSCORED_EVALUATIONS if score is None else collapse.NUM_EVALUATIONS)
+            num_evaluations = UNSCORED_EVALUATIONS if score is None else collapse.NUM_EVALUATIONS
+            target = self._suspicion(LEFT_TO_VALIDATORS if self._is_left_to_validators() else num_evaluations)
             if target and score:
                 self._is_scoring = True
                 await self._check(target, score)
@@ -114,7 +117,7 @@ class CollapseRecovery:
         values = {step: collapse.deciding_value(recipe, score) for step, score in scores.items()}
         peak = max(values, key=values.__getitem__, default=None)
         self.lacks_best = False
-        if peak is None or self._store.doubt() or self._is_left_to_validators():
+        if peak is None or self._store.doubt():
             return None
         first = self._first_score()
         latest = self._latest_scores(after=max(peak, versions.recoveries_so_far.last_step))

@@ -141,8 +141,8 @@ async def _check(home: Home, recipe: Recipe, reporter: Reporter, runs_code: bool
             tell_of_scores(recipe, scored, reporter)
             if num_unscored := len(episodes) - len(indices):
                 reporter.note(
-                    f"The rewards can't score {num_unscored:,} of the {len(episodes):,} demonstrations, for which no row of "
-                    "the task and no reference was found. Compare their format with the task's."
+                    f"The rewards can't score {num_unscored:,} of the {len(episodes):,} demonstrations, since they match no "
+                    "row of the task, and have no reference besides their reply. They are trained all the same."
                 )
         finally:
             await environment.stop()

@@ -16,6 +16,7 @@ from p2prl.recipe.outdated import UNUSED_KEYS
 from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
 from p2prl.recipe.rates import rate_warning
 from p2prl.recipe.sections import AUTO, MAX_SURPLUS
+from p2prl.recipe.warm_start import FULL_RATE
 
 RATE = "learner.learning_rate"
 WARMUP = "learner.warmup_steps"
@@ -254,10 +255,15 @@ def rate_of_warm_start(draft: Draft) -> None:
     recipe = draft.recipe
     is_new = draft.facts.edited is None or not draft.origin.warm_start.hash
     is_open = recipe.warm_start.hash and is_new and not recipe.warm_start.learning_rate
-    if is_open and recipe.learner.training == "full" and recipe.learner.learning_rate == AUTO:
+    is_automatic = recipe.learner.learning_rate == AUTO
+    # A constant rate would otherwise be the warm start's too.
+    is_given = RATE in draft.given and not is_automatic and not _is_tiny(draft)
+    if is_open and recipe.learner.training == "full" and (is_automatic or is_given):
         with contextlib.suppress(ConfigError):  # The model may not be here yet.
             if draft.facts.lookups.shape(recipe.model.source).size <= training_choice.SENDABLE:
                 draft.choose("warm_start.learning_rate", presets.TINY_WARM_START_RATE, "so small a model needs it")
+            elif is_given:
+                draft.choose("warm_start.learning_rate", FULL_RATE, "the rate that you gave is for the later steps")
 
 
 def given_rate(draft: Draft) -> None:

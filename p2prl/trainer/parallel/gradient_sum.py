@@ -32,6 +32,7 @@ class GradientSum:
         self._num_groups = 0
         # For each own partial gradient, this has its L1 norm before it was sparsified, over its L2 norm afterwards.
         self._l1_per_norm: list[float] = []
+        self._last_l1_per_norm = 0.0  # This serves the steps in which the leader computes no group.
 
     def clear(self) -> None:
         self._gradient = []
@@ -79,7 +80,7 @@ class GradientSum:
         """Return the sum on the policy's device, and keep nothing. Its groups are numbered in the order of addition."""
         whole = replace(self._metrics, gradient=[value.to(self._policy.device) for value in self._gradient])
         if self._estimates_l1:
-            l1_per_norm = fmean(self._l1_per_norm or [0.0])
+            l1_per_norm = self._last_l1_per_norm = fmean(self._l1_per_norm or [self._last_l1_per_norm])
             whole = replace(whole, dense_l1=l1_per_norm * self._policy.gradient_norm(whole.gradient))
         self.clear()
         return whole

@@ -11,6 +11,7 @@ from p2prl.cli.swarm.join import remember_run
 from p2prl.operations.former_requests import _has_same_demonstrations
 from p2prl.operations.inputs import demonstrations as inputs
 from p2prl.operations.inputs.stored_rows import held_out_tasks
+from p2prl.recipe.warm_start import schedule
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from tests import families
@@ -18,6 +19,7 @@ from tests.unit.cli.homes import add_versions
 from tests.unit.cli.test_founders_changes import found, run
 from tests.unit.cli.test_model_checks import SWITCHED
 from tests.unit.cli.test_own_data import p2prl
+from tests.unit.cli.test_recipe_command import TASKS
 
 pytestmark = pytest.mark.slow
 SOLVED = ("--demonstrations", "solved.jsonl")
@@ -65,6 +67,15 @@ def test_rows_of_a_column_that_a_label_rejects_are_counted(column):
     write("rows.jsonl", [row | {column: row["answer"], "label": number > 1} for number, row in rows])
     _, said = new("mine", "--param", "answer=answer", "--demonstrations", f"column:{column}")
     assert "on 6 demonstrations" in said and "2 of 8" in said and "marked as bad" in said
+
+
+@pytest.mark.parametrize(("largest_tiny", "wanted"), [(10**9, 4e-4), (0, 2e-5)])
+def test_a_given_rate_is_not_that_of_the_warm_start(monkeypatch, largest_tiny, wanted):
+    monkeypatch.setattr("p2prl.operations.defaults.training_choice.SENDABLE", largest_tiny)
+    model = ("--model", f"folder:{TASKS / 'two-largest'}", "--set=learner.training=full", "--no-try")
+    for name, rate in (("automatic", "auto"), ("given", "1e-4")):
+        recipe, _ = new(name, *SOLVED, *model, f"--set=learner.learning_rate={rate}")
+        assert schedule(recipe, 12).learning_rate == wanted
 
 
 def test_mistakes_show_before_anyone_trains():

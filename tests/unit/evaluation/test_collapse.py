@@ -1,4 +1,5 @@
 import math
+from types import SimpleNamespace
 
 import pytest
 
@@ -6,6 +7,7 @@ from p2prl import recipe as recipes
 from p2prl.evaluation.collapse import has_lost, loss_of_collapse, may_have_collapsed
 from p2prl.evaluation.details import TOTAL, Column, Details
 from p2prl.evaluation.results import Score
+from p2prl.operations.successor import _num_recoveries
 from p2prl.step_records import Recoveries
 
 
@@ -58,6 +60,13 @@ def test_a_new_best_allows_further_recoveries_but_restores_no_rate():
     assert not state.allows(-0.5) and state.allows(-0.4)
     state = state.after_restoring(40, -0.4)
     assert state.allows(-0.4) and state.rate_share == 1 / 16
+
+
+def test_a_successor_of_a_public_swarm_inherits_no_more_recoveries_than_counted():
+    recipe = recipes.find("addition")[0]
+    public = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"founder": "a key"})})
+    chain = [SimpleNamespace(metrics={"recoveries": 50, "recovery_step": 5}, version=SimpleNamespace(step=9))]
+    assert _num_recoveries(SimpleNamespace(recipe=public, chain=chain), public) == 3
 
 
 @pytest.mark.parametrize("false", [{"recoveries": -3}, {"recoveries": math.nan}, {"recovery_step": 11}])

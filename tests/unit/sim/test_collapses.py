@@ -131,6 +131,21 @@ def test_a_public_leader_undoes_its_first_collapse_without_blame_and_is_stopped_
     run(program, 3, collapses=(13, 45), num_learners=3)
 
 
+def test_a_public_leader_undoes_a_further_collapse_that_is_too_shallow_for_the_other_learners():
+    class Low(scores.Collapsing):
+        error = 0.02
+
+        def __call__(self, version):
+            return min(super().__call__(version), 0.14)
+
+    async def program(swarm):
+        await reach(swarm, 76)
+        assert len(recoveries(swarm)) == 2
+        assert not any(life.context.rosters.has_stopped for life in swarm.lives.values())
+
+    run(program, 3, Low(), collapses=(5, 29), num_learners=3)
+
+
 def test_a_judge_that_stops_paying_causes_no_recovery():
     class Outage(scores.Collapsing):
         def __call__(self, version):

@@ -89,6 +89,20 @@ def test_compressed_gradients_suggest_about_the_rate_of_a_lone_step(tmp_path, mo
     assert shared == pytest.approx(lone.handle(train_request(0, step, tmp_path)).report.metrics[AUTOMATIC_RATE], error)
 
 
+def test_the_rate_follows_sparse_gradients_in_a_step_without_a_group_of_the_leader(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2prl.trainer.automatic_rate.NOISE_SHARE", 1e-3)
+    monkeypatch.setattr("p2prl.recipe.sections.CAUTIOUS_RATES", {"full": 0.0, "lora": 0.0})
+    leader, member = (trainer_of(tmp_path, "addition", part_share=0.01) for _ in range(2))
+    step = make_step(leader._policy, 6, 0)
+    leader.handle(protocol.Add(0, step, is_first=True))
+    first = leader.handle(train_request(0, step, tmp_path, is_summed=True)).report
+    member.handle(protocol.Follow(0, first.path, first.version))
+    step = replace(step, parent=first.version)
+    leader.handle(protocol.Add(0, computed(member, step, step.group_ids, tmp_path / "part"), is_first=True))
+    second = leader.handle(train_request(0, step, tmp_path, is_summed=True)).report
+    assert second.metrics[AUTOMATIC_RATE] == pytest.approx(first.metrics[AUTOMATIC_RATE], rel=0.2)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["addition", "addition-lora"])
 def test_a_float32_member_passes_the_checks_of_a_bfloat16_leader(tmp_path, monkeypatch, name):
