@@ -38,11 +38,14 @@ class FromAdapter(TrainerCallback):
 
     def on_train_begin(self, *args: Any, model: Any = None, **_: Any) -> None:
         stored = load_file(self._path)
+        num_copied = 0
         for name, parameter in model.named_parameters():
             for ours, theirs in zip(HALVES, (".lora_A.default.weight", ".lora_B.default.weight"), strict=True):
                 if name.endswith(theirs):
                     layer = name.removeprefix("base_model.model.").removesuffix(theirs)
                     parameter.data.copy_(stored[f"{layer}.weight{ours}"])
+                    num_copied += 1
+        assert num_copied == len(stored), "peft names its adapters otherwise"
 
 
 async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
@@ -77,7 +80,13 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
     def evaluate(model: Any, step: int, time_s: float) -> None:
         num_groups, group_size = conditions.whole_groups(recipe, schedule.num_samples or 1)
         rows = [index for index in held_out for _ in range(num_groups * group_size)]
-        completions = complete(model, tokenizer, [prompts[index] for index in rows], recipe, not schedule.num_samples)
+        if schedule.num_samples:
+            completions = complete(model, tokenizer, [prompts[index] for index in rows], recipe, False)
+        else:  # A group's greedy completions are all alike, and prompts of one length need no padding.
+            ordered = sorted(held_out, key=lambda index: len(prompts[index]))
+            greedy = complete(model, tokenizer, [prompts[index] for index in ordered], recipe, True)
+            by_index = dict(zip(ordered, greedy, strict=True))
+            completions = [by_index[index] for index in rows]
         texts = tokenizer.batch_decode(completions, skip_special_tokens=True)
         record_evaluation(run, step, time_s, fmean(rewards(completions, rows, group_size)), texts, say)
 
