@@ -78,7 +78,7 @@ class Lockstep:
         self._old = []
         self._delta = None  # the file that leads to the head
         self._stack = contextlib.AsyncExitStack()
-        self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir=home.scratch)))
+        self.folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir=home.scratch)))
         log = self._stack.enter_context(open_log(home))
         config = NodeConfig.model_validate({"rollout": RolloutSection(engine=engine), "limits": {"threads": 1}})
         self.environment = EnvironmentWithCode(recipe, home, log, config.reward)
@@ -113,7 +113,7 @@ class Lockstep:
         self._scale = {}  # the metrics that state the reward range
         self._automatic_rate = 0.0
         self._trained = recipe
-        checkpoints = str(self._folder / "checkpoints")
+        checkpoints = str(self.folder / "checkpoints")
         self._setup = protocol.Setup(
             recipe.model_dump_json(by_alias=True), str(self.home.models), checkpoints, threads=1
         )
@@ -127,7 +127,7 @@ class Lockstep:
         recipe = self._trained.model_copy(update={"attempt": seed + 1})
         encoded = await encode_demonstrations(recipe, self.home, self.environment)
         episodes = [each.episode for each in encoded if each.episode]
-        path = self._memory.create(Path(self.base.path).stat().st_size) or self._folder / "warm start"
+        path = self._memory.create(Path(self.base.path).stat().st_size) or self.folder / "warm start"
         with self._stage("warm start"):
             for request in imitation_requests(recipe, episodes, self.base.version, 1, path):
                 reply = await self._request(request)
@@ -182,7 +182,7 @@ class Lockstep:
             step = await self._sum_gradients(step, units, leader)
         path = (
             self._memory.create(Path(self.base.path).stat().st_size)
-            or self._folder / f"version {parent.version.step + 1}"
+            or self.folder / f"version {parent.version.step + 1}"
         )
         with self._stage("train and publish"):
             train = self._request(lambda number: protocol.Train(number, step, str(path), None, bool(units)))
@@ -190,10 +190,10 @@ class Lockstep:
             if publishes:  # as a node's daemon does
                 is_first_adapter = self._trained.learner.training == "lora" and parent == self.base
                 bases = () if is_first_adapter else (parent,)
-                written = write_contents(path, report.version.hash, self._folder / "blobs", bases, keyframe=not bases)
+                written = write_contents(path, report.version.hash, self.folder / "blobs", bases, keyframe=not bases)
                 self.published_bytes = written.contents[0].content_bytes
                 report.metrics.update(written.metrics)
-                self._delta = path_of(self._folder / "blobs", written.contents[0].content_hash)
+                self._delta = path_of(self.folder / "blobs", written.contents[0].content_hash)
         self._automatic_rate = report.metrics.get(AUTOMATIC_RATE, 0.0)
         self.head = DeltaBase(report.version, report.path)
         self._old.append(parent)
@@ -204,7 +204,7 @@ class Lockstep:
     async def _sum_gradients(self, step, units, leader):
         """Return the step with its groups in the order of addition."""
         added = []
-        path = self._folder / "partial gradient"
+        path = self.folder / "partial gradient"
         for peer, places in units.items():
             unit = unit_of(step, [step.group_ids[place] for place in places])
             if peer == leader:
@@ -237,7 +237,7 @@ class Lockstep:
 
     def apply_delta(self):
         """Build the head from its parent and the published delta, as a worker does. It needs `num_old`."""
-        path = self._memory.create(Path(self.head.path).stat().st_size) or self._folder / "applied"
+        path = self._memory.create(Path(self.head.path).stat().st_size) or self.folder / "applied"
         shutil.copyfile(self._old[-1].path, path)
         with self._stage("apply"):
             delta.apply_into(path, [self._delta], path, expected=self.head.version.hash)
@@ -303,7 +303,7 @@ class Lockstep:
     async def save(self, folder):
         """Write the head and the optimiser's state into an empty folder."""
         await self._request(protocol.Checkpoint)
-        shutil.move(self._folder / "checkpoints", folder)
+        shutil.move(self.folder / "checkpoints", folder)
         shutil.copyfile(self.head.path, folder / "weights")
         carried = self._scale | {AUTOMATIC_RATE: self._automatic_rate}
         (folder / "head").write_bytes(msgspec.json.encode((self.head.version, carried)))
@@ -314,10 +314,10 @@ class Lockstep:
             (folder / "head").read_bytes(), type=tuple[Version, dict[str, float]]
         )
         self._automatic_rate = self._scale.pop(AUTOMATIC_RATE, 0.0)
-        shutil.copytree(folder / "checkpoints", self._folder / "checkpoints", dirs_exist_ok=True)
-        path = str(shutil.copyfile(folder / "weights", self._folder / "restored"))
+        shutil.copytree(folder / "checkpoints", self.folder / "checkpoints", dirs_exist_ok=True)
+        path = str(shutil.copyfile(folder / "weights", self.folder / "restored"))
         await self._request(lambda number: protocol.Follow(number, path, version))
-        shutil.rmtree(self._folder / "checkpoints")
+        shutil.rmtree(self.folder / "checkpoints")
         self.head = DeltaBase(version, path)
         await self.load()
 

@@ -119,6 +119,7 @@ class Arm(NamedTuple):
 @click.option("--samples", default=1, show_default=True, type=click.IntRange(0), help="For each of them; 0: greedy.")
 @click.option("--also", "others", multiple=True, metavar="DATA", help="A further test set for each run's last version.")
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="Runs to reuse; new ones are added.")
+@click.option("--starts", type=click.Path(path_type=Path), help="A folder that keeps warm starts for later calls.")
 @click.option("--finished", is_flag=True, help="Only show the runs that the file has.")
 @click.option("--plot", type=click.Path(path_type=Path), help="Draw held-out reward against time into this image.")
 @consent_option
@@ -136,6 +137,7 @@ def speed_up(
     samples: int,
     others: Sequence[str],
     raw: Path,
+    starts: Path | None,
     finished: bool,
     plot: Path | None,
     trust_code: Any,
@@ -174,10 +176,9 @@ def speed_up(
         num_old = NUM_OLD * any(arm.machines.isdecimal() for arm, _ in keys)
         async with Lockstep(variants[keys[0][0]], report.home, report.say, num_old=num_old) as node:
             await node.pass_probes()
-            base = Run(chosen.name, "base", 0)
-            await speed_up_run.evaluate(node, base, schedule, 0, 0.0, report.say)
             for arm, seed in keys:
-                run = Run(chosen.name, seed=seed, held_out=list(base.held_out), cpu=_cpu(), **arm._asdict())
+                run = Run(chosen.name, seed=seed, cpu=_cpu(), **arm._asdict())
+                await speed_up_run.begin(node, variants[arm], run, schedule, starts or node.folder, report.say)
                 if arm.machines == TRL:
                     from benchmarks.learning.speed_up_trl import train
                 else:

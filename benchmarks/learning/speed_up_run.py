@@ -4,12 +4,15 @@ A lone machine generates, trains and publishes in turn. `virtual_swarm.py` has t
 """
 
 import math
+import shutil
 from collections import deque
+from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
 import msgspec
 import numpy
+from blake3 import blake3
 
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
@@ -33,6 +36,7 @@ METRICS = (
 SMOOTHED_GROUPS = 96  # The mean reward of so many groups has a standard error of about 0.025.
 ALONE = "alone"
 TRL = "trl"
+SCORES = "scores.json"  # A start is complete once its folder has this file.
 
 
 class Point(msgspec.Struct, frozen=True, array_like=True):
@@ -61,6 +65,7 @@ class Run(msgspec.Struct):
     speed: float = 1.0  # of each worker, relative to the leader
     helpers: int = -1  # the workers that may compute gradients; -1: all
     micro_batch: int = 0  # the completions of one of TRL's passes; 0: a group
+    leader_s: dict[str, float] = {}  # The virtual time of a swarm's leader went into these activities.
 
     @property
     def curve(self) -> list[Point]:
@@ -123,22 +128,60 @@ def record_evaluation(run: Run, step: int, time_s: float, reward: float, texts: 
     say(f"{run.machines} {' '.join(run.changes)} seed {run.seed}: {reward:.3f} after {step} steps and {time_s:.0f} s")
 
 
-async def begin(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
-    """Bring the node to the version from which the run counts: the seed's warm start, or else version 0."""
+async def begin(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, starts: Path, say: Say) -> None:
+    """Bring the node to the version from which the run counts: the seed's warm start, or else version 0.
+
+    `starts` keeps these versions and their scores for the other arms.
+    """
     node.recipe = recipe
     await node.start_trainer(recipe)
+    scored = (
+        recipe.model,
+        recipe.environment,
+        recipe.reward,
+        recipe.sampling,
+        schedule.num_prompts,
+        schedule.num_samples,
+    )
+    folder = _folder_for(starts, scored)
+    if not (folder / SCORES).exists():
+        await _keep_scores(node, Run(run.task, "base", 0), schedule, folder, say)
+    start = base = msgspec.json.decode((folder / SCORES).read_bytes(), type=Run)
     if recipe.warm_start.hash:
-        node.cpu_s.clear()
-        await node.warm_start(run.seed)
-        run.warm_start_s = round(node.cpu_s["warm start"], 1)
-        run.base_reward = run.held_out.pop().reward
-        await evaluate(node, run, schedule, 0, 0.0, say)
+        learner = recipe.learner.model_copy(update={"groups_per_step": 1})
+        folder = _folder_for(starts, (*scored, recipe.warm_start, learner, run.seed))
+        if (folder / SCORES).exists():
+            await node.restore(folder)
+        else:
+            node.cpu_s.clear()
+            await node.warm_start(run.seed)
+            await node.save(folder)
+            start = Run(run.task, "warm start", run.seed, warm_start_s=round(node.cpu_s["warm start"], 1))
+            await _keep_scores(node, start, schedule, folder, say)
+        start = msgspec.json.decode((folder / SCORES).read_bytes(), type=Run)
+        run.base_reward = base.held_out[0].reward
+    run.held_out = start.held_out
+    run.samples = start.samples
+    run.warm_start_s = start.warm_start_s
     node.cpu_s.clear()
 
 
+def _folder_for(starts: Path, settings: tuple[object, ...]) -> Path:
+    """Return the folder of a start, which is empty unless that start is complete."""
+    folder = starts / blake3(repr(settings).encode()).hexdigest(8)
+    if not (folder / SCORES).exists():
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+    return folder
+
+
+async def _keep_scores(node: Lockstep, start: Run, schedule: Schedule, folder: Path, say: Say) -> None:
+    await evaluate(node, start, schedule, 0, 0.0, say)
+    (folder / SCORES).write_bytes(msgspec.json.encode(start))
+
+
 async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
-    """Train, and fill in the run."""
-    await begin(node, recipe, run, schedule, say)
+    """Train from the node's head, and fill in the run."""
     swarm = None
     if run.machines != ALONE:
         workers = Workers(int(run.machines), run.latency_s, run.up_mbit, run.speed, run.helpers)
@@ -154,6 +197,7 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
             await node.load()
         else:
             metrics = await swarm.step()
+        metrics["teaching"] = metrics["batch"] - metrics["equal_reward_groups"]
         for name, value in metrics.items():
             if name in METRICS:
                 run.metrics.setdefault(name, []).append(float(f"{value:.3g}"))
@@ -162,12 +206,12 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
             is_due = step % schedule.every == 0
         else:
             run.version_s.append(round(time_s, 1))
-            say(
-                f"step {step}: a reward of {metrics['reward_mean']:.2f} in {metrics['batch']} groups after {time_s:.0f} s"
-            )
             is_due = schedule.is_done(run)
+        counts = f"{metrics['teaching']:.0f} of {metrics.get('groups', size):.0f} groups teach"
+        say(f"step {step}: a reward of {metrics['reward_mean']:.2f} after {time_s:.0f} s; {counts}")
         if is_due or step == schedule.num_steps:
             await evaluate(node, run, schedule, step, time_s, say)
             if schedule.is_done(run):
                 break
     run.cpu_s = {stage: round(seconds, 3) for stage, seconds in node.cpu_s.items()}
+    run.leader_s = {activity: round(seconds, 1) for activity, seconds in swarm.leader_s.items()} if swarm else {}

@@ -19,7 +19,7 @@ from transformers import AutoTokenizer, TrainerCallback
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
 from benchmarks.harness.trl_trainer import adapter_of, train_with_trl
-from benchmarks.learning.speed_up_run import Run, Schedule, begin, record_evaluation
+from benchmarks.learning.speed_up_run import Run, Schedule, record_evaluation
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.evaluation import conditions
@@ -49,8 +49,7 @@ class FromAdapter(TrainerCallback):
 
 
 async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
-    """Train from the same version as p2prl's runs of this seed, and fill in the run."""
-    await begin(node, recipe, run, schedule, say)
+    """Train from the node's head, and fill in the run."""
     source = random.Random(run.seed)
     num_prompts = node.environment.ready.num_prompts or HELD_OUT_FROM
     indices = [source.randrange(num_prompts) for _ in range(schedule.num_steps * recipe.learner.groups_per_step)]

@@ -12,7 +12,7 @@ member's first are left out.
 """
 
 import heapq
-from collections import ChainMap, Counter, deque
+from collections import ChainMap, Counter, defaultdict, deque
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from benchmarks.harness.lockstep import Lockstep
+from benchmarks.learning.group_stock import GroupStock
 from p2prl.allocation import gradients, quota
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.delays import Delays
@@ -37,7 +38,6 @@ from p2prl.step_records import DeltaBase, timed_tokens
 from p2prl.trust.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT
 
 NUM_OLD = 12  # versions that audits and late workers can use
-WORKER_ROWS = 64  # completions that a worker samples at once; one core gets no faster with more
 APPLY_EVERY = 16  # versions between two measurements of a worker's time for a delta
 POLL_S = 0.05
 LEADER = "0"
@@ -74,8 +74,9 @@ class VirtualSwarm:
         num_workers = workers.count
         recipe = node.recipe
         self.now = 0.0  # when the learner is free
+        self.leader_s = defaultdict[str, float](float)  # The time until `now` went into these activities.
         self._node = node
-        self._seed = seed
+        self._stock = GroupStock(node, seed)
         self._latency_s = workers.latency_s
         self._up_mbit = workers.up_mbit
         self._slowness = 1 / workers.speed
@@ -89,14 +90,11 @@ class VirtualSwarm:
         }
         helpers = [*self._machines][1:][: num_workers if workers.helpers < 0 else workers.helpers]
         self._members = helpers[: recipe.learner.committee - 1] if recipe.plans_sharing else []
-        self._group_s = deque[float](maxlen=16)  # The leader would generate a group in this time.
         self._versions = deque[tuple[float, DeltaBase]]([(0.0, node.head)], NUM_OLD)  # and when workers have each
         self._in_flight: dict[bytes, _Sent] = {}
         self._uplink_free_at = 0.0  # of the leader
-        self._load_s = 0.0
         self._apply_s = 0.0
         self._scoring_s = 0.0
-        self._num_begun = 0
         self._checked = {LEADER}
         self._num_used = 0
         self._num_used_up = 0  # by the last step
@@ -111,17 +109,17 @@ class VirtualSwarm:
         ages = [*map(self._age, groups.values())]
         audit_s = await self._audit([*selection.batch, *selection.displaced.values()])
         self._occupy(LEADER, self.now, audit_s + self._scoring_s)
-        self.now += audit_s + self._scoring_s
+        self._spend("audits and checks", audit_s)
+        self._spend("scoring", self._scoring_s)
         metrics = await self._train(groups, self.now - free_at)
         await self._generate_until(self.now)
         sample = [self._in_flight[selection.displaced.get(each, each)].group for each in selection.batch]
         metrics["reward_mean"] = fmean(each.reward for group in sample for each in group.trajectories)
-        metrics["teaching"] = len(groups) - metrics["equal_reward_groups"]
         metrics |= {"batch": len(groups), "groups": len(groups) + len(selection.screened_out)}
         self._num_used_up = metrics["groups"]
         for group_id in (*selection.batch, *selection.screened_out):
             del self._in_flight[group_id]
-        controller.record_generation_time(node.recipe.learner.groups_per_step * min(self._group_s))
+        controller.record_generation_time(node.recipe.learner.groups_per_step * self._stock.group_s)
         controller.supply.end_cycle(self._scoring_s, self.now)
         self._scoring_s = 0.0
         allowed = controller.after_step(self._quota, selection, ages, len(self._machines), self.now)
@@ -134,7 +132,7 @@ class VirtualSwarm:
         node = self._node
         timings = self._controller.timings
         began_at = self.now
-        loaded_at = self._versions[-1][0] + self._load_s * self._slowness
+        loaded_at = self._versions[-1][0] + self._stock.load_s * self._slowness
         members_at = max(began_at, loaded_at)
         sizes = gradient_work(replace(node.planned_step(groups.values()), group_ids=tuple(groups)), node.equal_rewards)
         claim = Claim(
@@ -154,17 +152,19 @@ class VirtualSwarm:
             peer: cost._replace(compute_s=cost.compute_s * self._slowness_of(peer))
             for peer, cost in node.unit_costs.items()
         }
-        self.now += costs[LEADER].compute_s if LEADER in costs else 0.0
-        self.now += plan.learners[LEADER].send_s if plan else 0.0  # the checks, in their planned time
+        self._spend("its part of shared steps", costs[LEADER].compute_s if LEADER in costs else 0.0)
+        self._spend("audits and checks", plan.learners[LEADER].send_s if plan else 0.0)  # as they were planned
         members = sorted(costs.keys() - {LEADER}, key=costs.__getitem__)
         for peer in members:
             send_s = self._upload_s(costs[peer].num_bytes, len(members))
             num_uploads = 1 if peer in self._checked else 2
             self._checked.add(peer)
-            self.now = max(self.now, members_at + costs[peer].compute_s + num_uploads * send_s) + costs[peer].add_s
+            arrives_at = members_at + costs[peer].compute_s + num_uploads * send_s
+            self._spend("waiting for gradients", max(0.0, arrives_at - self.now))
+            self._spend("adding gradients", costs[peer].add_s)
             timings.record_upload_time(peer, send_s)
             timings.record_add_time(costs[peer].add_s)
-        self.now += finish_s
+        self._spend("finishing shared steps" if plan else "steps without helpers", finish_s)
         self._occupy(LEADER, began_at, self.now - began_at)
         if members:
             await self._generate_until(members_at)
@@ -184,6 +184,10 @@ class VirtualSwarm:
         workers = [self._in_flight[group_id].worker for group_id in groups]
         self._controller.resize_batch([*sizes.values()], workers, dict.fromkeys(self._members, claim))
         return metrics | {"learners": 1 + len(members)}
+
+    def _spend(self, activity: str, seconds: float) -> None:
+        self.now += seconds
+        self.leader_s[activity] += seconds
 
     def _is_stranger(self, peer: str) -> bool:
         return self._is_public and peer != LEADER
@@ -217,7 +221,9 @@ class VirtualSwarm:
         self._uplink_free_at = sent_at + self._upload_s(node.published_bytes, 1)
         self._versions.append((sent_at + transfer_s + self._apply_s * self._slowness, node.head))
         for peer in workers:
-            self._occupy(peer, self.now, (self._apply_s + self._load_s * (peer in self._members)) * self._slowness)
+            self._occupy(
+                peer, self.now, (self._apply_s + self._stock.load_s * (peer in self._members)) * self._slowness
+            )
 
     async def _wait_for_batch(self) -> Selection:
         since = self.now
@@ -247,7 +253,7 @@ class VirtualSwarm:
             if selection.batch:
                 return selection
             self._quota = self._controller.after_wait(self._quota, 0.0, self.now)
-            self.now += POLL_S
+            self._spend("waiting for groups", POLL_S)
             await self._generate_until(self.now)
 
     def _arrived(self, at: float) -> dict[bytes, _Sent]:
@@ -271,7 +277,8 @@ class VirtualSwarm:
             num_groups = self._num_to_begin(peer, machine, num_in_flight[peer])
             machine.is_generating = num_groups > 0
             if machine.is_generating:
-                num_in_flight[peer] += await self._generate(peer, machine, state, num_groups)
+                await self._generate(peer, machine, state, num_groups)
+                num_in_flight[peer] += num_groups
             else:
                 machine.free_at += POLL_S
             heapq.heapreplace(turns, (machine.free_at, int(peer)))
@@ -285,28 +292,16 @@ class VirtualSwarm:
             cap = quota.member_cap(peer, ChainMap(*self._speeds), self._num_used_up)
             allowed = machine.slots.now(min(self._quota.proven, cap), num_in_flight, machine.free_at)
         window = machine.window.max_groups(self._size, len(self._machines), on_gpu=False)
-        return min(allowed - num_in_flight, max(1, WORKER_ROWS // self._size), window or allowed)
+        return min(allowed - num_in_flight, self._stock.max_groups, window or allowed)
 
-    async def _generate(self, peer: str, machine: _Machine, state: DeltaBase, num_groups: int) -> int:
-        """Return the number of groups that were made."""
-        node = self._node
-        if node.rollouts.engine.version != state.version:
-            before_s = node.cpu_s.total()
-            await node.load(state)
-            self._load_s = node.cpu_s.total() - before_s
-        counters = range(self._num_begun, self._num_begun + num_groups)
-        self._num_begun += num_groups
-        before_s = node.cpu_s.total()
-        scoring_before_s = node.scoring_s
-        groups = await node.generate(counters, self._seed, self._size, is_auditable=True)
-        scoring_s = node.scoring_s - scoring_before_s
-        took_s = node.cpu_s.total() - before_s - scoring_s
-        self._group_s.append(took_s / num_groups)
-        machine.free_at += (took_s + self._load_s * (machine.loaded != state.version.step)) * self._slowness_of(peer)
+    async def _generate(self, peer: str, machine: _Machine, state: DeltaBase, num_groups: int) -> None:
+        stock = self._stock
+        groups = await stock.take(state, num_groups)
+        took_s = stock.batch_s(num_groups) + stock.load_s * (machine.loaded != state.version.step)
+        machine.free_at += took_s * self._slowness_of(peer)
         machine.loaded = state.version.step
-        for group in groups:
-            self._in_flight[group.counter.to_bytes(32)] = _Sent(peer, group, machine.free_at, scoring_s / len(groups))
-        return len(groups)
+        for group, scoring_s in groups:
+            self._in_flight[group.counter.to_bytes(32)] = _Sent(peer, group, machine.free_at, scoring_s)
 
     def _candidates(self, entries: list[batch_selection.Entry], drawn: tuple[bytes, ...]) -> list[Candidate]:
         groups = {entry.id: self._in_flight[entry.id].group for entry in entries}
@@ -320,7 +315,7 @@ class VirtualSwarm:
         """Audit the usual sample, and return the time that it took."""
         node = self._node
         before_s = node.cpu_s.total()
-        for group_id in group_ids if node.recipe.sampling.is_verifiable else ():
+        for group_id in group_ids if self._is_public or node.recipe.sampling.is_verifiable else ():
             self._num_used += 1
             group = self._in_flight[group_id].group
             is_due = self._num_used % AUDIT_ONE_GROUP_IN == 0 and self._age(group) <= NUM_OLD

@@ -8,7 +8,7 @@ from pathlib import Path
 MAX_ACTIONS = 8
 NUM_VALIDATION = 200
 NUM_TEST = 400
-NUMS_OF_DEMONSTRATIONS = (64, 256)
+NUMS_OF_DEMONSTRATIONS = (16, 64, 256)
 
 
 def _read_commands(path: Path) -> list[tuple[str, str]]:

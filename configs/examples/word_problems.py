@@ -22,7 +22,7 @@ def _is_right(text: str, question: str, answer: str) -> bool:
         used = Counter(map(float, re.findall(r"[\d.]+", call[1])))
         given = Counter(map(float, re.findall(r"\d+(?:\.\d+)?", question)))
         return isinstance(tree, ast.BinOp) and used <= given and abs(_value(tree) - float(answer)) < 1e-4
-    except (SyntaxError, ValueError, KeyError, ZeroDivisionError):
+    except SyntaxError, ValueError, KeyError, ZeroDivisionError:
         return False
 
 

@@ -11,7 +11,7 @@ from statistics import fmean, median_high
 from p2prl.allocation import gradients
 from p2prl.allocation.delays import Delays
 from p2prl.allocation.demand import Demand
-from p2prl.allocation.quota import Quota
+from p2prl.allocation.quota import SHARED_IN_FLIGHT, Quota
 from p2prl.allocation.screening import MAX_BALANCES, Candidate, Selection, record, screen
 from p2prl.allocation.supply import Queue, Supply
 from p2prl.allocation.timings import TIMING_HISTORY, Claim, Timings
@@ -135,6 +135,10 @@ class Controller:
         if self._learner.committee == 1 or len(self.supply.cycles) > 1:
             surplus = min(1 / self.supply.gradient_share, self.max_surplus)
             quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.batch_size, surplus)
+            if self.supply.lacks_gradients:  # Feedback alone would take dozens of steps to get a crowd searching.
+                num_searched = self.batch_size * min(surplus, self.supply.least_surplus)
+                least = min(SHARED_IN_FLIGHT * num_searched / num_members, self._learner.max_quota(surplus))
+                quota = quota._replace(proven=max(quota.proven, least))
         if self._awaits_workers and not self.supply.batches_per_step:
             # A lone leader always waits for groups. The quota that follows from that would let its first friends flood it.
             quota = quota._replace(proven=min(quota.proven, self._learner.max_in_flight))

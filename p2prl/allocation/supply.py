@@ -139,6 +139,11 @@ class Supply:
         return max(share, 1 / self.max_surplus)
 
     @property
+    def least_surplus(self) -> float:
+        """The groups that a search needs for each slot, if the next one that it examines has a gradient."""
+        return sum(each.num_examined for each in self._screened) / (1 + sum(each.num_found for each in self._screened))
+
+    @property
     def lacks_gradients(self) -> bool:
         """Whether most of the last batches would have taken more groups with a gradient."""
         return 2 * sum(each.is_short for each in self._screened) > len(self._screened)

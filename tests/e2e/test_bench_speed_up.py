@@ -11,8 +11,8 @@ from benchmarks.learning.speed_up import Arm, speed_up, summary, time_to
 from benchmarks.learning.speed_up_run import Point, Run, Schedule
 from benchmarks.recipes import plain_recipe
 from p2prl.recipe import find
-
-DICTATED = 'sampling.draws="dictated"'
+from tests.unit.cli.test_demonstrations import sums, write
+from tests.unit.cli.test_own_data import p2prl
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_workers_runs_use_audits_and_are_saved(recipe, tmp_path):
     words = [
         recipe,
         "--arms",
-        f"alone,16:{DICTATED}",
+        "alone,16:helpers=0",
         "--steps",
         8,
         "--prompts",
@@ -70,12 +70,28 @@ def test_workers_runs_use_audits_and_are_saved(recipe, tmp_path):
         tmp_path / "home",
     ]
     shown = run(speed_up, *words, "--plot", tmp_path / "plot.png")
-    assert [arm["name"] for arm in shown["arms"]] == ["alone", '16 workers, draws="dictated"']
+    assert [arm["name"] for arm in shown["arms"]] == ["alone", "16 workers, 0 helpers"]
     alone, swarm = read_lines(raw, Run)
     assert set(alone.metrics["age_mean"]) == {0}
     assert max(swarm.metrics["batch"]) == 4 and "audit" in swarm.cpu_s
+    assert sum(swarm.leader_s.values()) == pytest.approx(swarm.held_out[-1].time_s, abs=0.5)
     assert (tmp_path / "plot.png").stat().st_size
     assert run(speed_up, *words) == shown and len(read_lines(raw, Run)) == 2
+
+
+@pytest.mark.slow
+def test_a_kept_warm_start_gives_the_same_run_as_a_new_one(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write("sums.jsonl", sums(10, 90))
+    write("solved.jsonl", sums(90, 92, "completion"))
+    new = "recipe new sums --model builtin:addition --data sums.jsonl --demonstrations solved.jsonl"
+    assert p2prl(tmp_path, *new.split()).exit_code == 0
+    for raw in ("new.jsonl", "kept.jsonl"):
+        words = ["--arms", "alone", "--steps", 3, "--prompts", 8, "--starts", "starts", "--raw", raw]
+        run(speed_up, "sums.toml", *words, "--target", 2, "--home", "home")
+    (new,), (kept,) = (read_lines(tmp_path / raw, Run) for raw in ("new.jsonl", "kept.jsonl"))
+    assert sum(new.metrics["teaching"]) and kept.metrics == new.metrics
+    assert kept.warm_start_s == new.warm_start_s and len([*(tmp_path / "starts").iterdir()]) == 2
 
 
 @pytest.fixture

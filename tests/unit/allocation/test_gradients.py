@@ -126,6 +126,15 @@ def test_a_step_waits_for_groups_with_a_gradient_but_less_than_a_lone_leader_gen
     assert [not controller.screen([*SIZES][:12], waiting, queue, now).batch for now in (11.0, 21.0)] == [waits, False]
 
 
+@pytest.mark.parametrize(("num_found", "in_flight"), [(3, range(300, 600)), (0, range(600, 2000))])
+def test_a_crowd_is_asked_for_a_whole_search_after_one_short_batch(num_found, in_flight):
+    controller = Controller(with_surplus("auto", groups_per_step=12), "me", Delays())
+    waiting = [Candidate(name, "a", name < num_found) for name in range(60)]
+    selection = controller.screen(range(12), waiting, Queue(dict.fromkeys(range(60), 8), 60, True), 0.0)
+    controller.supply.end_cycle(0.0, 1.0)
+    assert round(100 * controller.after_step(Quota(0.3, 0.1), selection, [1], 100, 1.0).proven) in in_flight
+
+
 def screened(surplus, pattern, num_steps):
     controller = Controller(with_surplus(surplus, groups_per_step=12), "me", Delays())
     waiting = [Candidate(name, "a", varies) for name, varies in zip(range(60), itertools.cycle(pattern))]
