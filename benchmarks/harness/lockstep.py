@@ -166,9 +166,17 @@ class Lockstep:
                     )
         return groups
 
-    async def train(self, groups, publishes=True, units=None, leader=""):
+    async def admit(self, groups):
+        """Check and grade groups as a leader does with those of workers, and return the time that it took."""
+        before_s = self.cpu_s.total()
+        with self._stage("admit"):
+            await self.environment.score_groups(groups)
+        return self.cpu_s.total() - before_s
+
+    async def train(self, groups, publishes=True, units=None, leader="", sample=()):
         """Make the next version, with its delta if it `publishes`, and return the step's metrics.
 
+        `sample` is the batch before screening, whose mean reward decides on exploring.
         A shared step has `units`: the places of each learner's groups. `unit_costs` then has what each took.
         """
         parent = self.head
@@ -176,7 +184,7 @@ class Lockstep:
             self._scale = rewards.range_metrics(self._scale, groups, is_steady=self._trained.learner.steady)
         reward_range = rewards.range_in(self._scale)
         step = replace(self._step_of(groups), reward_range=rewards.nonzero_range(reward_range))
-        step = replace(step, mean_reward=_mean_reward(groups, step.reward_range))
+        step = replace(step, mean_reward=_mean_reward(sample or groups, step.reward_range))
         self.unit_costs = {}
         if units:
             step = await self._sum_gradients(step, units, leader)
@@ -243,10 +251,10 @@ class Lockstep:
             delta.apply_into(path, [self._delta], path, expected=self.head.version.hash)
         self._free(DeltaBase(self.head.version, str(path)))
 
-    def planned_step(self, groups):
+    def planned_step(self, groups, sample=()):
         """Return a step on these groups as a leader sees it before the training, for `gives_gradient` and `gradient_work`."""
         reward_range = rewards.nonzero_range(rewards.range_in(self._scale))
-        mean_reward = _mean_reward(groups, reward_range)
+        mean_reward = _mean_reward(sample or groups, reward_range)
         return StepInput(
             tuple(groups), (), (), self.head.version, 1, 1.0, reward_range=reward_range, mean_reward=mean_reward
         )

@@ -59,4 +59,5 @@ class GroupStock:
         groups = await node.generate(counters, self._seed, is_auditable=True)
         scoring_s = node.scoring_s - scoring_before_s
         self._times[num_groups].append(node.cpu_s.total() - before_s - scoring_s)
+        scoring_s += await node.admit(groups)
         self._groups += ((group, scoring_s / len(groups)) for group in groups)

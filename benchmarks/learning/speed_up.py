@@ -119,7 +119,9 @@ class Arm(NamedTuple):
 @click.option("--samples", default=1, show_default=True, type=click.IntRange(0), help="For each of them; 0: greedy.")
 @click.option("--also", "others", multiple=True, metavar="DATA", help="A further test set for each run's last version.")
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="Runs to reuse; new ones are added.")
-@click.option("--starts", type=click.Path(path_type=Path), help="A folder that keeps warm starts for later calls.")
+@click.option(
+    "--starts", type=click.Path(path_type=Path), help="A folder that keeps warm starts for later calls of one commit."
+)
 @click.option("--finished", is_flag=True, help="Only show the runs that the file has.")
 @click.option("--plot", type=click.Path(path_type=Path), help="Draw held-out reward against time into this image.")
 @consent_option
@@ -166,10 +168,7 @@ def speed_up(
     missing = [key for key in wanted if key not in saved or not schedule.is_done(saved[key])]
 
     async def run_missing() -> None:
-        # An engine is started for one kind of training.
-        for _, keys in itertools.groupby(
-            missing, lambda key: (variants[key[0]].learner.training, variants[key[0]].learner.lora)
-        ):
+        for _, keys in itertools.groupby(missing, lambda key: speed_up_run.rollout_settings(variants[key[0]])):
             await run_alike([*keys])
 
     async def run_alike(keys: list[tuple[Arm, int]]) -> None:

@@ -6,6 +6,7 @@ A lone machine generates, trains and publishes in turn. `virtual_swarm.py` has t
 import math
 import shutil
 from collections import deque
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 import numpy
 from blake3 import blake3
+from filelock import FileLock
 
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
@@ -135,49 +137,46 @@ async def begin(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, st
     """
     node.recipe = recipe
     await node.start_trainer(recipe)
-    scored = (
-        recipe.model,
-        recipe.environment,
-        recipe.reward,
-        recipe.sampling,
-        schedule.num_prompts,
-        schedule.num_samples,
-    )
-    folder = _folder_for(starts, scored)
-    if not (folder / SCORES).exists():
-        await _keep_scores(node, Run(run.task, "base", 0), schedule, folder, say)
-    start = base = msgspec.json.decode((folder / SCORES).read_bytes(), type=Run)
+    scored = rollout_settings(recipe), schedule.num_prompts, schedule.num_samples
+
+    async def base(folder: Path) -> Run:
+        return Run(run.task, "base", 0)
+
+    async def warm_start(folder: Path) -> Run:
+        node.cpu_s.clear()
+        await node.warm_start(run.seed)
+        await node.save(folder)
+        return Run(run.task, "warm start", run.seed, warm_start_s=round(node.cpu_s["warm start"], 1))
+
+    async def kept(settings: tuple[object, ...], make: Callable[[Path], Awaitable[Run]]) -> tuple[Path, Run]:
+        folder = starts / blake3(repr(settings).encode()).hexdigest(8)
+        starts.mkdir(parents=True, exist_ok=True)
+        with FileLock(folder.with_suffix(".lock")):  # Another call may be making the same start.
+            if not (folder / SCORES).exists():
+                shutil.rmtree(folder, ignore_errors=True)
+                folder.mkdir()
+                made = await make(folder)
+                await evaluate(node, made, schedule, 0, 0.0, say)
+                (folder / SCORES).write_bytes(msgspec.json.encode(made))
+        return folder, msgspec.json.decode((folder / SCORES).read_bytes(), type=Run)
+
+    _, start = await kept(scored, base)
     if recipe.warm_start.hash:
+        run.base_reward = start.held_out[0].reward
         learner = recipe.learner.model_copy(update={"groups_per_step": 1})
-        folder = _folder_for(starts, (*scored, recipe.warm_start, learner, run.seed))
-        if (folder / SCORES).exists():
+        folder, start = await kept((scored, recipe.warm_start, learner, run.seed), warm_start)
+        if node.head == node.base:
             await node.restore(folder)
-        else:
-            node.cpu_s.clear()
-            await node.warm_start(run.seed)
-            await node.save(folder)
-            start = Run(run.task, "warm start", run.seed, warm_start_s=round(node.cpu_s["warm start"], 1))
-            await _keep_scores(node, start, schedule, folder, say)
-        start = msgspec.json.decode((folder / SCORES).read_bytes(), type=Run)
-        run.base_reward = base.held_out[0].reward
     run.held_out = start.held_out
     run.samples = start.samples
     run.warm_start_s = start.warm_start_s
     node.cpu_s.clear()
 
 
-def _folder_for(starts: Path, settings: tuple[object, ...]) -> Path:
-    """Return the folder of a start, which is empty unless that start is complete."""
-    folder = starts / blake3(repr(settings).encode()).hexdigest(8)
-    if not (folder / SCORES).exists():
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
-    return folder
-
-
-async def _keep_scores(node: Lockstep, start: Run, schedule: Schedule, folder: Path, say: Say) -> None:
-    await evaluate(node, start, schedule, 0, 0.0, say)
-    (folder / SCORES).write_bytes(msgspec.json.encode(start))
+def rollout_settings(recipe: Recipe) -> tuple[object, ...]:
+    """Return what engines and environments are started with, so that only arms that agree in it share them."""
+    task = recipe.environment, recipe.reward, recipe.tools, recipe.eval
+    return recipe.model, *task, recipe.sampling, recipe.learner.training, recipe.learner.lora
 
 
 async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:

@@ -4,14 +4,15 @@ One engine and one trainer stand in for all machines, and each piece of work tak
 worker's speed. The leader's own controller decides. Members' gradients are really quantised, and transfers take the time
 that `plan --workers` assumes for their true sizes.
 
-A gradient interrupts its machine's generation. A member's trainer is taken to load a version as fast as its engine.
-Workers are past their probation, and finish a batch under the version that it began with. No group expires. The
-leader knows when its members will have a version, and its own engine gets it no sooner. It scores all groups, and
-generates nothing while it waits for gradients. The daemons' own work, the standby's copies and the checks after a
-member's first are left out.
+The swarm is like one that has run for hours: all workers are on duty from the start, and they and the helpers are past their
+probation. A gradient interrupts its machine's generation, and a member's trainer loads a version as fast as its engine.
+Workers finish a batch under the version that it began with. No group expires. The leader knows when its members will have a
+version, and its own engine gets it no sooner. It scores all groups, and generates nothing while it waits for gradients. The
+daemons' own work, the standby's copies and the checks after a friend's first are left out.
 """
 
 import heapq
+import random
 from collections import ChainMap, Counter, defaultdict, deque
 from dataclasses import dataclass
 from statistics import fmean
@@ -31,6 +32,7 @@ from p2prl.allocation.window import SamplingWindow
 from p2prl.errors import P2prlError
 from p2prl.groups import batch_selection
 from p2prl.groups.rewards import gives_gradient
+from p2prl.learner.committee.checks import CHECKED_SHARE
 from p2prl.learner.committee.shared_step import gradient_work
 from p2prl.operations.speed_up import broadcast_s, upload_s
 from p2prl.records import Group
@@ -95,7 +97,8 @@ class VirtualSwarm:
         self._uplink_free_at = 0.0  # of the leader
         self._apply_s = 0.0
         self._scoring_s = 0.0
-        self._checked = {LEADER}
+        self._checked = {LEADER, *(self._members if self._is_public else ())}
+        self._random = random.Random(seed)
         self._num_used = 0
         self._num_used_up = 0  # by the last step
         self._speeds = deque[dict[str, float]](maxlen=quota.SHARING_HISTORY)  # of each step's members, the newest first
@@ -107,13 +110,13 @@ class VirtualSwarm:
         selection = await self._wait_for_batch()
         groups = {group_id: self._in_flight[group_id].group for group_id in selection.batch}
         ages = [*map(self._age, groups.values())]
+        sample = [self._in_flight[selection.displaced.get(each, each)].group for each in selection.batch]
         audit_s = await self._audit([*selection.batch, *selection.displaced.values()])
         self._occupy(LEADER, self.now, audit_s + self._scoring_s)
         self._spend("audits and checks", audit_s)
         self._spend("scoring", self._scoring_s)
-        metrics = await self._train(groups, self.now - free_at)
+        metrics = await self._train(groups, sample, self.now - free_at)
         await self._generate_until(self.now)
-        sample = [self._in_flight[selection.displaced.get(each, each)].group for each in selection.batch]
         metrics["reward_mean"] = fmean(each.reward for group in sample for each in group.trajectories)
         metrics |= {"batch": len(groups), "groups": len(groups) + len(selection.screened_out)}
         self._num_used_up = metrics["groups"]
@@ -127,14 +130,15 @@ class VirtualSwarm:
         self._publish()
         return metrics | {"supply": controller.supply.batches_per_step}
 
-    async def _train(self, groups: dict[bytes, Group], waited_s: float) -> dict[str, Any]:
+    async def _train(self, groups: dict[bytes, Group], sample: list[Group], waited_s: float) -> dict[str, Any]:
         """Make a step, alone or with members, and move the clock to its end."""
         node = self._node
         timings = self._controller.timings
         began_at = self.now
         loaded_at = self._versions[-1][0] + self._stock.load_s * self._slowness
         members_at = max(began_at, loaded_at)
-        sizes = gradient_work(replace(node.planned_step(groups.values()), group_ids=tuple(groups)), node.equal_rewards)
+        step = replace(node.planned_step(groups.values(), sample), group_ids=tuple(groups))
+        sizes = gradient_work(step, node.equal_rewards)
         claim = Claim(
             self._slowness, loaded_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1)
         )
@@ -146,7 +150,7 @@ class VirtualSwarm:
         if plan and (idle := [place for place, group_id in enumerate(groups) if group_id not in sizes]):
             places[LEADER] = places.get(LEADER, []) + idle
         before_s = node.cpu_s["train and publish"]
-        metrics = await node.train([*groups.values()], units=places, leader=LEADER)
+        metrics = await node.train([*groups.values()], units=places, leader=LEADER, sample=sample)
         finish_s = node.cpu_s["train and publish"] - before_s
         costs = {
             peer: cost._replace(compute_s=cost.compute_s * self._slowness_of(peer))
@@ -162,6 +166,8 @@ class VirtualSwarm:
             arrives_at = members_at + costs[peer].compute_s + num_uploads * send_s
             self._spend("waiting for gradients", max(0.0, arrives_at - self.now))
             self._spend("adding gradients", costs[peer].add_s)
+            if self._is_public and self._random.random() < CHECKED_SHARE:
+                self._spend("audits and checks", gradients.CHECK_COST * node.unit_costs[peer].compute_s)
             timings.record_upload_time(peer, send_s)
             timings.record_add_time(costs[peer].add_s)
         self._spend("finishing shared steps" if plan else "steps without helpers", finish_s)

@@ -91,7 +91,7 @@ def test_a_kept_warm_start_gives_the_same_run_as_a_new_one(tmp_path, monkeypatch
         run(speed_up, "sums.toml", *words, "--target", 2, "--home", "home")
     (new,), (kept,) = (read_lines(tmp_path / raw, Run) for raw in ("new.jsonl", "kept.jsonl"))
     assert sum(new.metrics["teaching"]) and kept.metrics == new.metrics
-    assert kept.warm_start_s == new.warm_start_s and len([*(tmp_path / "starts").iterdir()]) == 2
+    assert kept.warm_start_s == new.warm_start_s and len([*(tmp_path / "starts").glob("*/")]) == 2
 
 
 @pytest.fixture

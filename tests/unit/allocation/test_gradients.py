@@ -126,8 +126,8 @@ def test_a_step_waits_for_groups_with_a_gradient_but_less_than_a_lone_leader_gen
     assert [not controller.screen([*SIZES][:12], waiting, queue, now).batch for now in (11.0, 21.0)] == [waits, False]
 
 
-@pytest.mark.parametrize(("num_found", "in_flight"), [(3, range(300, 600)), (0, range(600, 2000))])
-def test_a_crowd_is_asked_for_a_whole_search_after_one_short_batch(num_found, in_flight):
+@pytest.mark.parametrize(("num_found", "in_flight"), [(3, range(300, 600)), (0, range(600, 700))])
+def test_a_crowd_is_asked_for_a_whole_search_after_one_short_batch_but_not_for_a_flood(num_found, in_flight):
     controller = Controller(with_surplus("auto", groups_per_step=12), "me", Delays())
     waiting = [Candidate(name, "a", name < num_found) for name in range(60)]
     selection = controller.screen(range(12), waiting, Queue(dict.fromkeys(range(60), 8), 60, True), 0.0)
