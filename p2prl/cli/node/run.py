@@ -110,9 +110,10 @@ def run(
     overrides += tuple(f"{key}={value}" for key, value in options.items() if value)
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
+    is_first_run = not home.last_recipe.exists()
     with contextlib.nullcontext() if parent_pipe is None else _ending_with_parent(parent_pipe, home):
         setup = set_up(home, recipe or "", overrides, may_ask=not yes, is_confirmed=yes, ipfs=ipfs)
-    if not setup.recipe.is_outdated:
+    if is_first_run and not setup.recipe.is_outdated:
         offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
     if setup.recipe.warm_start.hash:
         from p2prl.operations.inputs.renewal import warn_of_edited_demonstrations

@@ -18,7 +18,7 @@ from p2prl.runtime.program import install_command
 
 def offer_vllm(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: bool) -> None:
     """Print the install command, and in a terminal offer to run it. After installing, re-execute this program."""
-    if home.last_recipe.exists() or not _would_use_vllm(recipe, home, settings):
+    if not _would_use_vllm(recipe, home, settings):
         return
     disk = size(installer.EXTRAS["vllm"].size.disk_mb * 10**6)
     echo(f"vLLM generates faster on NVIDIA GPUs, and takes {disk} of disk: {install_command('vllm')}", err=True)
