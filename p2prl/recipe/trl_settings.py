@@ -116,11 +116,9 @@ COUNTERPARTS = (
     Counterpart(
         "beta",
         "objective.kl_base=0.04",
-        "The reference model is version 0. The default objective's option `beta` is unrelated.",
+        "The reference model is version 0, or the warm start. The default objective's option `beta` is unrelated.",
     ),
-    Counterpart(
-        "sync_ref_model", "", "The reference model stays version 0, since that is the one that every learner keeps."
-    ),
+    Counterpart("sync_ref_model", "", "The reference model never changes, since every learner must keep it."),
     Counterpart("mask_truncated_completions", "objective.mask_truncated=true"),
     Counterpart(
         "reward_weights",
@@ -152,7 +150,9 @@ COUNTERPARTS = (
         "Every step is logged. `p2prl answers` shows completions, and `p2prl track` sends the curves to a tracker.",
     ),
     Counterpart(
-        "peft_config use_peft task_type", "learner.training=lora", "It is the default, unless you give a rate."
+        "peft_config use_peft task_type",
+        "learner.training=lora",
+        "It is the default, unless the rate is below 1e-5, or a TRL config has a rate and no LoRA config.",
     ),
     Counterpart("r", "learner.lora.rank=8"),
     Counterpart(

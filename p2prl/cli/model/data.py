@@ -44,7 +44,7 @@ def export(ctx: click.Context, file: Path, run: str, as_json: bool) -> None:
 
     \b
     step, version       the version that was trained on the completion
-    group, worker        one group for each prompt; worker is the worker's peer id
+    group, maker        one group for each prompt; maker is the worker's peer id
     prompt, text        the prompt and the completion
     prompt_ids          the prompt, as tokens
     token_ids           the completion, as tokens
