@@ -137,7 +137,7 @@ class Controller:
             quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.batch_size, surplus)
             if self.supply.lacks_gradients:  # Feedback alone would take dozens of steps to get a crowd searching.
                 num_searched = self.batch_size * min(surplus, self.supply.least_surplus)
-                least = min(SHARED_IN_FLIGHT * num_searched / num_members, self._learner.max_quota(surplus))
+                least = min(SHARED_IN_FLIGHT * num_searched / num_members, self._learner.max_in_flight)
                 quota = quota._replace(proven=max(quota.proven, least))
         if self._awaits_workers and not self.supply.batches_per_step:
             # A lone leader always waits for groups. The quota that follows from that would let its first friends flood it.

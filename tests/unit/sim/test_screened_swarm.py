@@ -63,7 +63,7 @@ def test_screening_does_not_favour_a_fast_worker(monkeypatch):
     monkeypatch.setattr("p2prl.allocation.screening.SLACK", 4)
 
     async def program(swarm: Swarm) -> None:
-        await last_versions(swarm, 30, after=0)
+        await last_versions(swarm, 60, after=0)  # The slow worker delivers only once in eight steps.
         trained = swarm.trained_by(25)
         ends = (each for each in swarm.recorder.given_up if each.at >= 25)
         out = Counter(each.node for each in ends if swarm.recorder.made[each.group].node == each.node)
