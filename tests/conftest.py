@@ -11,6 +11,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sysconfig
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr, redirect_stdout
@@ -181,3 +182,9 @@ def small_disk(tmp_path: Path) -> Iterator[Callable[[int], SmallDisk]]:
     yield make
     for disk in disks:
         disk.unmount()
+
+
+@pytest.fixture(autouse=True)
+def _current_sysconfig():
+    """sysconfig reloads after a test has changed `sys.prefix`, and breaks for good if the next one pretends to be macOS."""
+    sysconfig.get_config_vars()

@@ -5,7 +5,7 @@ import itertools
 import math
 import platform
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean, median
@@ -296,8 +296,9 @@ def _show_targets(report: Report, runs: dict[Arm, list[Run]], targets: Sequence[
                 }
             )
     ends = {str(arm): _rewards_at_ends(of_arm) for arm, of_arm in runs.items()}
+    leaders = {str(arm): shares for arm, of_arm in runs.items() if (shares := _leaders_shares(of_arm))}
     if report.as_json:
-        report.print_json({"targets": rows, "rewards": ends})
+        report.print_json({"targets": rows, "rewards": ends, "leaders_time": leaders})
         return
     for row in rows:
         speed = f"{row['speed_up']:.1f} times as fast" if row["speed_up"] else "no comparison"
@@ -306,6 +307,16 @@ def _show_targets(report: Report, runs: dict[Arm, list[Run]], targets: Sequence[
     for name, rewards in ends.items():
         listed = (f"{kind} {median(each):.3f} ({min(each):.3f} to {max(each):.3f})" for kind, each in rewards.items())
         click.echo(f"held-out rewards of {name}: {', '.join(listed)}")
+    for name, shares in leaders.items():
+        click.echo(
+            f"the leader's time with {name}: {', '.join(f'{what} {share:.0%}' for what, share in shares.items())}"
+        )
+
+
+def _leaders_shares(runs: Sequence[Run]) -> dict[str, float]:
+    """Return the share of each activity in the time of these runs' leaders, the largest first."""
+    seconds = sum((Counter(run.leader_s) for run in runs), Counter[str]())
+    return {activity: each / seconds.total() for activity, each in seconds.most_common()}
 
 
 def _rewards_at_ends(runs: Sequence[Run]) -> dict[str, list[float]]:

@@ -97,6 +97,12 @@ def test_the_cost_of_kills_comes_from_the_stored_runs(capsys):
         ("word-problems", "step-size.jsonl --target 1", "start 0.463 (0.398 to 0.490), end 0.537 (0.530 to 0.570)"),
         ("scan", "step-size.jsonl --target 1", "start 0.568 (0.560 to 0.630), end 0.660 (0.595 to 0.670)"),
         (
+            "scan-16",
+            "crowd.jsonl --target 0.1 --arms alone:learner.groups_per_step=32,"
+            "100:speed=0.33:up_mbit=20:latency_s=0.05:helpers=0",
+            "0 helpers: 3.9 times as fast (seconds by seed: 151, 195, 174",
+        ),
+        (
             "word-problems-grpo",
             "word-problems.jsonl --target 1 --arms alone:learner.learning_rate=2e-4",
             "end 0.540 (0.485 to 0.560)",
