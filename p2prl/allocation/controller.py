@@ -22,6 +22,8 @@ from p2prl.runtime.bounded import BoundedDict
 # A search takes at most this share of the time that a lone leader generates for, so steps never get rarer than alone.
 # Without it, a crowd would load a version for every one or two groups with a gradient.
 SEARCH_SHARE = 0.5
+# The quota's floor pays for at most this surplus, so that a judge that fails for some steps starts no flood of groups.
+MAX_SURPLUS_OF_FLOOR = 24
 
 
 class Controller:
@@ -136,7 +138,7 @@ class Controller:
             surplus = min(1 / self.supply.gradient_share, self.max_surplus)
             quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.batch_size, surplus)
             if self.supply.lacks_gradients:  # Feedback alone would take dozens of steps to get a crowd searching.
-                num_searched = self.batch_size * min(surplus, self.supply.least_surplus)
+                num_searched = self.batch_size * min(surplus, self.supply.examined_per_find, MAX_SURPLUS_OF_FLOOR)
                 least = min(SHARED_IN_FLIGHT * num_searched / num_members, self._learner.max_in_flight)
                 quota = quota._replace(proven=max(quota.proven, least))
         if self._awaits_workers and not self.supply.batches_per_step:

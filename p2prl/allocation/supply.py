@@ -25,8 +25,6 @@ MIN_PATIENCE_S = 2.0
 STARVED_SHARE = 0.1  # The learner is starved if it waits for groups for more than this share of a cycle.
 # After this many groups in a row without a gradient, the task is solved or hopeless, and no crowd should search it.
 MAX_BARREN = 4096
-# Beyond this surplus, a search grows only by feedback. A judge that fails for some steps must not start a flood of groups.
-MAX_SUDDEN_SURPLUS = 24
 CAP_MARGIN = 1.5
 MIN_S = 1e-3
 
@@ -141,10 +139,10 @@ class Supply:
         return max(share, 1 / self.max_surplus)
 
     @property
-    def least_surplus(self) -> float:
-        """The groups that a search needs for each slot, if the next one that it examines has a gradient."""
+    def examined_per_find(self) -> float:
+        """The groups that screening examines for each one with a gradient. This assumes that the next one has a gradient."""
         num_examined = sum(each.num_examined for each in self._screened)
-        return min(num_examined / (1 + sum(each.num_found for each in self._screened)), MAX_SUDDEN_SURPLUS)
+        return num_examined / (1 + sum(each.num_found for each in self._screened))
 
     @property
     def lacks_gradients(self) -> bool:

@@ -4,12 +4,13 @@ The rows, their order and their sides stay. Each row names the columns that it h
 asks for one gets an error, and no missing value.
 """
 
-import json
 from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from p2prl.data import images
 from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SPLIT, TOOLS, WITHHELD, encode_row
@@ -37,7 +38,7 @@ class Readers:
 
 def read_stored(path: Path) -> Iterator[dict[str, Any]]:
     with path.open("rb") as lines:
-        yield from map(json.loads, lines)
+        yield from map(msgspec.json.decode, lines)
 
 
 def column_names(path: Path) -> tuple[list[str], list[str]]:

@@ -27,6 +27,7 @@ MAX_ROW_VALUES = 2**21  # in all lists and objects of a row
 MAX_DEPTH = 32
 _BATCH_ROWS = 32  # few, since a dictionary-encoded cell is copied for each row
 _SPACE = re.compile(r"[\s,\ufeff\x1a]*")  # between rows; joined files have a byte order mark there
+_DECODER = json.JSONDecoder(strict=False)
 _LONE_SURROGATE = re.compile("[\ud800-\udfff]")
 
 Columns = dict[str, Any]
@@ -150,7 +151,7 @@ def _json_line(line: str, where: str) -> Any:
     if len(line) > MAX_ROW_CHARACTERS:
         raise _too_long(where)
     try:
-        return json.loads(line.strip().lstrip("\ufeff").rstrip(","), strict=False)
+        return _DECODER.decode(line.strip().lstrip("\ufeff").rstrip(","))
     except (ValueError, RecursionError) as error:
         raise _not_json(where, error) from None
 
@@ -163,14 +164,13 @@ def _not_json(where: str, error: Exception) -> ConfigError:
 
 def _document(text: str, name: str, reading: Reading) -> Iterator[tuple[Any, str]]:
     """Yield the items of a top-level array one at a time, or the rows of the objects that follow each other."""
-    decoder = json.JSONDecoder(strict=False)
     at = _skip(text, 0)
     in_array = text.startswith("[", at)
     at = _skip(text, at + in_array)
     is_first = True
     while at < len(text) and not (in_array and text[at] == "]"):
         try:
-            value, end = decoder.raw_decode(text, at)
+            value, end = _DECODER.raw_decode(text, at)
         except (ValueError, RecursionError) as error:
             line = text.count("\n", 0, getattr(error, "pos", at)) + 1
             raise _not_json(f"line {line} of {name}", error) from None
