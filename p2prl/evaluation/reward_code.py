@@ -41,9 +41,11 @@ def assumed_absolute(recipe: Recipe, home: Home) -> frozenset[str]:
     return frozenset(found.intersection(functions))
 
 
-def has_offline_code(recipe: Recipe, home: Home) -> bool:
-    """Whether the reward code's text shows that it calls no judge. This blocks."""
-    bundle = _readable_bundle(recipe, home) if recipe.has_reward_code else None
+def is_scored_offline(recipe: Recipe, home: Home) -> bool:
+    """Whether the recipe has no reward code, or code whose text shows that it calls no judge. This blocks."""
+    if not recipe.has_reward_code:
+        return True
+    bundle = _readable_bundle(recipe, home)
     return bundle is not None and is_offline(bundle.files)
 
 

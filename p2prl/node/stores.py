@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2prl.core.context import NodeContext
 from p2prl.evaluation.loops.cross_check import CrossCheck
-from p2prl.evaluation.reward_code import assumed_absolute, has_offline_code
+from p2prl.evaluation.reward_code import assumed_absolute, is_scored_offline
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
@@ -43,7 +43,7 @@ def open_stores(
 
     `base_path` has the weights that training starts from. Without `memory`, every version is written to the disk.
     """
-    may_call_judge = context.config.reward.network and not has_offline_code(context.recipe, context.home)
+    may_call_judge = context.config.reward.network and not is_scored_offline(context.recipe, context.home)
     context.trust.rewards.read(assumed_absolute(context.recipe, context.home), may_call_judge=may_call_judge)
     peers = Peers(context, database, boot_id or secrets.token_bytes(8))
     versions = Versions(context, database, base_path, memory)

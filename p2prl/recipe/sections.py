@@ -414,8 +414,8 @@ class LearnerSection(Section):
     """Retired. In a stored recipe, a value above 1 stands for `surplus`."""
     surplus: Annotated[int, Field(ge=1, le=MAX_SURPLUS)] | Literal["auto"] = 1
     """Workers with time to spare generate up to this many times a batch, and these replace groups without a gradient. With
-    "auto", which `p2prl recipe new` writes, only the leader's capacity bounds that. All completions are scored, so give a
-    number for a judge that costs money."""
+    "auto", which `p2prl recipe new` writes, only the leader's capacity bounds that. But all completions are scored, so
+    "auto" means no surplus where reward code may call a paid service."""
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one. A batch that proven workers
     are still filling may take this long for each of its groups."""
