@@ -189,14 +189,15 @@ def _speed_up_text(recipe: Recipe, speed_up: SpeedUp) -> str:
 
     workers = "1 such worker" if speed_up.num_workers == 1 else f"{speed_up.num_workers:,} such workers"
     gain = "the swarm trains on about {:.1f} times as many groups as this machine alone"
-    lines = [f"\nwith {workers}, {gain.format(speed_up.factor)}"]
+    rarer = " and ".join(f"{factor:.1f} times if {share:.0%} do" for share, factor in speed_up.by_gradient_share)
+    searched = f"that is if all groups teach: counting only those that do, it is {rarer}"
+    lines = [f"\nwith {workers}, {gain.format(speed_up.factor)}", searched]
     if speed_up.num_learners > 1 and recipe.learner.founder and recipe.learner.members == "roster":
         lines = [
             f"\nwith {workers} as volunteers, {gain.format(speed_up.unshared_factor)}",
+            searched,
             f"if you accept them as helpers (`swarm accept`), they share its steps, for {speed_up.factor:.1f} times",
         ]
-    rarer = " and ".join(f"{factor:.1f} times if {share:.0%} do" for share, factor in speed_up.by_gradient_share)
-    lines.append(f"that is if all groups teach: counting only those that do, it is {rarer}")
     lines.append(
         f"a version then takes about {format_duration(speed_up.version_s)}, and {speed_up.bottleneck} limits the run"
     )
@@ -204,13 +205,13 @@ def _speed_up_text(recipe: Recipe, speed_up: SpeedUp) -> str:
         shared = f"{speed_up.num_learners} machines share each step of {speed_up.num_groups} groups"
         outcome = shared if speed_up.num_learners > 1 else "sharing the steps would not pay"
         lines.append(f"with connections of {UP_MBIT} Mbit/s up and {DOWN_MBIT} down, {outcome}")
+    bound = f"if all groups teach, a reward comes at best {speed_up.factor:.1f} times as soon"
     if speed_up.num_groups > recipe.learner.groups_per_step:
         lines.append(
-            f"a reward comes at best {speed_up.factor:.1f} times as soon, and at best {speed_up.step_factor:.1f} times "
-            "if the larger batch saves no steps, as on an easy task"
+            f"{bound}, and at best {speed_up.step_factor:.1f} times if the larger batch saves no steps, as on an easy task"
         )
     else:
-        lines.append(f"a reward comes at best {speed_up.factor:.1f} times as soon, since stale rollouts can teach less")
+        lines.append(f"{bound}, since stale rollouts can teach less")
     joining = format_duration(speed_up.joining_s)
     who = "volunteers, whose first work is checked," if recipe.learner.founder else "friends"
     lines.append(f"{who} begin to help after about {joining}, so a shorter run gains nothing")
