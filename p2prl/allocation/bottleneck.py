@@ -15,6 +15,7 @@ DOWNLOAD_BACKLOG = 0.75  # The network is the bottleneck if this many batches wa
 FULL_QUEUE_STEPS = 2.0  # Generation keeps up if the groups for this many steps are queued.
 START_S = 60.0  # A new node needs about this long to start its engine and its trainer.
 START_STEPS = 2  # The leader needs these steps to time itself and to check a new member's first gradient.
+FINISHED = "its run has finished, so it needs no more computers"
 
 
 class Bottleneck(NamedTuple):

@@ -20,7 +20,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from p2prl.allocation.bottleneck import START_STEPS
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.trust.store import NEW_GROUPS
 
@@ -61,6 +60,7 @@ class Need(NamedTuple):
     new_slots: float  # A batch has this many slots for new keys.
     waiting: Mapping[str, int]  # This counts the waiting groups of each new key.
     is_new: Callable[[str], bool] = lambda peer: True  # A key may have been proven since it last asked.
+    is_starting: bool = False  # Its shortage may only be the wait for the engines of the workers on duty.
 
 
 @dataclass
@@ -115,7 +115,7 @@ class Shifts:
         if len(self._entries) >= MAX_VOLUNTEERS or (volunteer.is_new and is_crowded):
             return None
         has_room = volunteer.is_new and sum(not entry.floods for entry in new) < NUM_FIRST_NEW
-        is_on_duty = has_room or (volunteer.is_on_duty and (volunteer.has_progress or not volunteer.is_new))
+        is_on_duty = volunteer.is_on_duty and (has_room or volunteer.has_progress or not volunteer.is_new)
         self._entries[peer] = _Entry(volunteer, is_on_duty, expires_at, self._round, self._round_at)
         if is_on_duty:
             self._served[volunteer.network] = self._round + 1
@@ -145,7 +145,7 @@ class Shifts:
         idle = [peer for peer in working if self._entries[peer].volunteer.is_idle and peer not in members]
         is_busy = 2 * len(idle) <= len(working) or self._num_short > PATIENT_ROUNDS  # Workers can lie about that.
         wants_more = (need.is_short or need.is_stretched) and is_busy
-        may_grow = wants_more and self._round > START_STEPS  # A leader's first steps wait for starting engines.
+        may_grow = wants_more and not need.is_starting
         num_started = sum(not self._is_starting(self._entries[peer]) for peer in working)
         num_wanted = max(MIN_ON_DUTY, num_started + math.ceil(CHANGE * num_started) * may_grow) - len(working)
         num_missing = sum(

@@ -67,6 +67,7 @@ class Supply:
         self._num_barren = 0  # So many groups have been examined since the last one with a gradient.
         self._screened = deque[Selection](maxlen=SUPPLY_HISTORY)
         self.cycles = deque[Cycle](maxlen=SUPPLY_HISTORY)
+        self.num_cycles = 0  # This also counts those that `cycles` has forgotten.
         self.shortage_s = 0.0  # This holds `starved_s` until workers fill the batches by themselves.
         self._open: Cycle | None = None
         self._began_at: float | None = None
@@ -106,13 +107,17 @@ class Supply:
         cycle.total_s = self.since_step_s(now)
         cycle.scoring_s = scoring_s
         self.cycles.append(cycle)
+        self.num_cycles += 1
         self._open = None
         self._began_at = now
         self.shortage_s = self.starved_s or self._remaining_shortage_s()
 
     def record_screening(self, selection: Selection) -> None:
         self._screened.append(selection)
-        self._num_barren = 0 if selection.num_found else self._num_barren + selection.num_examined
+        self.record_gradients(selection.num_examined, selection.num_found)
+
+    def record_gradients(self, num_groups: int, num_with_gradient: int) -> None:
+        self._num_barren = 0 if num_with_gradient else self._num_barren + num_groups
 
     @property
     def is_barren(self) -> bool:

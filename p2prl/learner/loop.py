@@ -22,7 +22,8 @@ import msgspec
 from p2prl.allocation import bottleneck
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.screening import Selection
-from p2prl.allocation.shifts import Need, Shifts
+from p2prl.allocation.shifts import START_S, Need, Shifts
+from p2prl.allocation.supply import SUPPLY_HISTORY
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import LearnerError, OutOfMemory, P2prlError
@@ -178,12 +179,15 @@ class LearnerLoop:
     def need(self) -> Need:
         """Return what this leader lacks of its workers."""
         supply = self._controller.supply
+        now = self._context.now()
         return Need(
-            is_short=bottleneck.lacks_rollouts(self.last) or supply.is_overdue(self._context.now()),
+            is_short=bottleneck.lacks_rollouts(self.last) or supply.is_overdue(now),
             is_stretched=self._controller.is_stretched(self._leadership.quota()) and not supply.has_reserve,
             new_slots=self._controller.batch_size / NEWCOMER_ONE_IN,
             waiting=self._batches.waiting_of_new_keys(),
             is_new=lambda peer: self._context.trust.standing(peer).is_restricted,
+            # The first cycle includes the start of the engines, and weighs on the diagnosis while it is remembered.
+            is_starting=supply.num_cycles <= SUPPLY_HISTORY and supply.since_step_s(now) < START_S,
         )
 
     async def _run(self) -> None:
@@ -613,6 +617,10 @@ class LearnerLoop:
         group_tokens = report.num_tokens / len(step.groups)
         speed = context.measures.best_rollout_speed or context.measures.learn_speed or math.inf
         self._controller.record_generation_time(context.recipe.learner.groups_per_step * group_tokens / speed)
+        supply = self._controller.supply
+        if not selection.num_examined:  # Nothing is screened while no proven worker supplies groups.
+            num_teaching = sum(rewards.gives_gradient(each, step, self._trainer.equal_rewards) for each in step.groups)
+            supply.record_gradients(len(step.groups), num_teaching)
         self._update_quota(selection, ages)
         num_learners = len({context.me, *(receipt.member for receipt in receipts)})
         code = self._load.find_bottleneck(
@@ -621,9 +629,8 @@ class LearnerLoop:
         report.metrics[bottleneck.METRIC] = code
         report.metrics.update(self._leadership.quota().in_metrics())
         scaled = [rewards.normalised(group, step.reward_range) for group in unscreened]
-        alone_ms = self._alone_ms(
-            report, group_tokens * (len(step.groups) + len(screened_out) * bool(selection.num_found))
-        )
+        num_generated = len(step.groups) + len(screened_out) * bool(selection.num_found)
+        alone_ms = 0 if supply.is_barren else self._alone_ms(report, group_tokens * num_generated)
         return MadeStep(step, report, trained, scaled, receipts, screened_out, alone_ms)
 
     def _finish_metrics(

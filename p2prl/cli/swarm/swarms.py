@@ -14,7 +14,7 @@ import click
 
 from p2prl import config as configs
 from p2prl import recipe as recipes
-from p2prl.allocation.bottleneck import need_text
+from p2prl.allocation.bottleneck import FINISHED, need_text
 from p2prl.cli.options import home_of, json_option, print_json, wants_json
 from p2prl.cli.render import echo, format_duration, reward, size, table
 from p2prl.cli.swarm.ipfs import TO_SEARCH, ipfs_option, offer_ipfs, record_flag
@@ -194,9 +194,11 @@ def swarms_text(results: list[SwarmReply], known: frozenset[str], now: float) ->
 
 
 def state(swarm: SwarmReply) -> str:
-    """Say what is wrong with a swarm, "" where nothing is."""
+    """Say why a swarm does not train, and "" where it does."""
     if swarm.why:  # why it gave no valid reply
         return swarm.why
+    if swarm.is_finished:
+        return FINISHED
     if not swarm.num_learners:
         return "nobody may train its model now: its learners' permission has expired"
     # `is_led`: a learner has been elected to run the optimiser.

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.allocation.bottleneck import need_text, needs_workers
+from p2prl.allocation.bottleneck import FINISHED, need_text, needs_workers
 from p2prl.config import StorageSection
 from p2prl.core.context import NodeContext
 from p2prl.core.lineage import Lineage
@@ -57,6 +57,7 @@ def site_file(home: Home, recipe: Recipe) -> Path:
 class Nodes(msgspec.Struct, frozen=True):
     named: Sequence[PeerRow] = ()
     num_online: int = 0
+    need: str = ""  # This says whether more computers would help.
 
 
 def nodes_of(status: Status, peers: Sequence[PeerRow]) -> Nodes:
@@ -72,7 +73,13 @@ def nodes_of(status: Status, peers: Sequence[PeerRow]) -> Nodes:
         run_groups=status.given.run_groups,
         run_share=status.given.run_groups / max(1, status.training.counted_groups),
     )
-    return Nodes([own, *(peer for peer in peers if peer.name and not peer.quarantined)], status.swarm.num_nodes)
+    is_led = any(each.leader for each in (own, *peers))
+    need = need_text(needs_workers(status.training.last)) if is_led else ""
+    return Nodes(
+        [own, *(peer for peer in peers if peer.name and not peer.quarantined)],
+        status.swarm.num_nodes,
+        FINISHED if "finished" in status.state.reasons else need,
+    )
 
 
 def remembered_nodes(home: Home, recipe: Recipe, own_id: str, own_name: str) -> Nodes:
@@ -156,7 +163,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
             "Model": card.model,
             "Steps": f"{versions.head.step:,}{last}",
             "Nodes": f"{nodes.num_online:,}" if nodes.num_online else "",
-            "Help": need_text(needs_workers(chain[-1].metrics)) if chain and nodes.num_online else "",
+            "Help": nodes.need,
         },
         costs=_costs(home, recipe, measured_pace(chain[-RECENT_VERSIONS:], nodes.num_online)),
         runs_completions=runs_completions(recipe),

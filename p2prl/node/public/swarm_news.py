@@ -2,7 +2,7 @@
 
 A swarm card (its listing) is not trusted. The recipe, whose hash is the swarm's id, names the founder, and that key must
 have signed the card and the roster of learners. One of these learners must have signed the newest version and its time.
-Only the number of nodes and the pace are unverified.
+The number of nodes, the pace, and whether the run goes on are unverified.
 
 A lease is the signed heartbeat of the leader (the elected learner), and names its head.
 """
@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from p2prl import recipe as recipes
-from p2prl.allocation.bottleneck import need_text, needs_workers
+from p2prl.allocation.bottleneck import FINISHED, need_text, needs_workers
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadSignature, ConfigError, PeerError, Unreachable
 from p2prl.network.transport import Transport
@@ -43,8 +43,8 @@ MAX_MANIFEST_BYTES = 48 * 2**10
 class News(Wire, frozen=True):
     """A swarm's roster and its newest lease and manifest, with their original signatures.
 
-    `lease` is empty while nobody leads, `manifest` before the first version. `num_nodes` is the replying node's count.
-    The fields after it are that node's `Pace` of the recent versions, and 0 where it knows none.
+    `lease` is empty before the first leader, and `manifest` before the first version. `num_nodes` is the replying node's
+    count. The next five fields are that node's `Pace` of the recent versions, and 0 where it knows none.
     """
 
     roster: Annotated[bytes, Meta(max_length=8192)]
@@ -56,6 +56,12 @@ class News(Wire, frozen=True):
     completion_tokens: Annotated[float, Meta(ge=0, le=2**17)] = 0.0
     version_groups: Annotated[float, Meta(ge=0, le=2**20)] = 0.0
     is_early: bool = False
+    is_leader_away: bool = False  # A lease outlasts its leader, and still names the head.
+    is_finished: bool = False
+
+    @property
+    def is_led(self) -> bool:
+        return bool(self.lease) and not self.is_leader_away
 
     @property
     def pace(self) -> Pace | None:
@@ -82,7 +88,8 @@ class SwarmReply(msgspec.Struct, frozen=True):
     step: int = 0
     reward: float | None = None  # mean of the newest version's batch
     published_at: float = 0.0
-    needs_help: bool | None = None  # This is None while nobody leads.
+    needs_help: bool | None = None  # This is None while nobody leads, and at the end of the run.
+    is_finished: bool = False
 
     @property
     def is_online(self) -> bool:
@@ -110,6 +117,8 @@ def serve_news(stores: Stores) -> None:
             completion_tokens=pace.completion_tokens,
             version_groups=pace.version_groups,
             is_early=pace.is_early,
+            is_leader_away=not stores.leadership.is_leader_online,
+            is_finished=stores.versions.is_finished,
         )
         return codec.encode(news)
 
@@ -123,7 +132,9 @@ async def ask_for_pace(transport: Transport, peer: str, swarm: bytes) -> tuple[P
     """
     try:
         news = codec.decode(await transport.call(peer, METHOD, swarm), News)
-        if not news.lease:
+        if news.is_finished:
+            return news.pace, FINISHED
+        if not news.is_led:
             return news.pace, "nobody trains the model now, so your node will wait"
         metrics = codec.verify_record(news.manifest, Manifest, swarm).record.metrics if news.manifest else {}
         return news.pace, need_text(needs_workers(metrics))
@@ -227,10 +238,11 @@ def assess(listed: VerifiedCard, text: str, news: News, now: float, successor: b
     if signed.signer != listed.founder:
         raise BadSignature("the node there has a roster that is not by the founder")
     expiries = {each.peer_id: each.expires_at for each in signed.record.learners}
-    reply = SwarmReply(listed, num_nodes=news.num_nodes, num_learners=sum(each > now for each in expiries.values()))
+    num_learners = sum(each > now for each in expiries.values())
+    reply = SwarmReply(listed, num_nodes=news.num_nodes, num_learners=num_learners, is_finished=news.is_finished)
     if news.lease:
         lease = codec.verify_record(news.lease, Lease, swarm, owner=lambda lease: lease.leader).record
-        is_led = expiries.get(lease.leader, 0) > now
+        is_led = news.is_led and expiries.get(lease.leader, 0) > now
         reply = msgspec.structs.replace(reply, is_led=is_led, step=lease.head.step)
     if news.manifest:
         manifest = codec.verify_record(news.manifest, Manifest, swarm, owner=lambda manifest: manifest.learner).record
@@ -242,6 +254,6 @@ def assess(listed: VerifiedCard, text: str, news: News, now: float, successor: b
             step=manifest.version.step,
             reward=sum(rewards) / len(rewards) if rewards else None,
             published_at=min(manifest.published_at, now),
-            needs_help=needs_workers(manifest.metrics) if reply.is_led else None,
+            needs_help=needs_workers(manifest.metrics) if reply.is_led and not news.is_finished else None,
         )
     return reply

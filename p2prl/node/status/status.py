@@ -262,7 +262,7 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
     base = evaluations.base
     unknown = [None] * evaluations.num_sets
     sets = zip(evaluation.score.sets if evaluation else unknown, base.sets if base else unknown, strict=True)
-    limit = bottleneck.stated_in(metrics)
+    limit = bottleneck.stated_in({} if stores.versions.is_finished else metrics)
     best = best_trained(stores.evaluation.ranked)
     step_s = _step_s(stores)
     at_start = stores.evaluation.history.reliable().get(recipe.start.step)

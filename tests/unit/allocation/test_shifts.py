@@ -35,6 +35,10 @@ def test_only_the_first_few_of_a_crowd_begin_and_a_probation_under_way_goes_on()
     assert join(duty, ["half way"], is_new=True, has_progress=True) == [True]
 
 
+def test_a_new_leader_lets_resting_newcomers_rest():
+    assert not any(join(Shifts(), named("new", 100), is_new=True, is_on_duty=False))
+
+
 def test_idle_workers_are_released_down_to_a_reserve_and_busy_ones_stay():
     duty = Shifts()
     join(duty, named("idle", 40), is_idle=True)
@@ -50,7 +54,7 @@ def test_a_shortage_calls_proven_workers_before_members_and_new_keys():
     join(duty, named("working", 4))
     join(duty, named("member", 2), is_on_duty=False, is_member=True)
     join(duty, named("resting", 3), is_on_duty=False)
-    assert rounds(duty, SHORT, shifts.START_STEPS) == named("working", 4)
+    assert rounds(duty, SHORT._replace(is_starting=True), 2) == named("working", 4)
     assert {*rounds(duty, SHORT, 2)} == {*named("working", 4), *named("resting", 3)}
     assert {*named("member", 2)} <= {*rounds(duty, SHORT, 2)}
     assert {*named("member", 2)}.isdisjoint(rounds(duty, ENOUGH, 2))

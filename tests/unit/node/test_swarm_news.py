@@ -75,7 +75,8 @@ def test_a_false_answer_is_no_sign_of_life(card: VerifiedCard, text: str, sent: 
 def test_a_swarm_needs_help_only_where_workers_would_speed_it_up(code, needs_help):
     sent = news(metrics={bottleneck.METRIC: float(code)})
     assert assess(listed(), TEXT, sent, NOW).needs_help is needs_help
-    assert assess(listed(), TEXT, msgspec.structs.replace(sent, lease=b""), NOW).needs_help is None
+    for change in ({"lease": b""}, {"is_leader_away": True}, {"is_finished": True}):
+        assert assess(listed(), TEXT, msgspec.structs.replace(sent, **change), NOW).needs_help is None
 
 
 def test_all_are_asked_at_once_and_a_silent_one_delays_nobody() -> None:

@@ -4,10 +4,14 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
+from msgspec.structs import replace
 
+from p2prl.allocation.bottleneck import FINISHED
 from p2prl.allocation.shifts import MIN_ON_DUTY
 from p2prl.cli.render import status_text
 from p2prl.leadership import duty
+from p2prl.node.public.public_page import nodes_of
+from p2prl.node.public.swarm_news import ask_for_pace
 from p2prl.node.status.peer_rows import peer_rows
 from tests.sim.programs import health, scenario, versions_in
 from tests.sim.scenarios import Continue, Pace
@@ -17,12 +21,19 @@ pytestmark = pytest.mark.slow
 PACE = Pace(step_s=10.0, generate_s=2.0)
 
 
-def crowd(**values):
-    return scenario(9, 1, PACE, groups_per_step=4, committee=1, num_bootstraps=1, **values)
+def crowd(pace=PACE, **values):
+    return scenario(9, 1, pace, groups_per_step=4, committee=1, num_bootstraps=1, **values)
 
 
 def resting(swarm):
     return {node: life for node, life in swarm.lives.items() if life.context.pause.is_resting}
+
+
+async def told_to_newcomers(swarm):
+    """Return what node 1 says of the need for help when somebody joins, and on its public page."""
+    member = swarm.lives[1]
+    _, phrase = await ask_for_pace(swarm.lives[2].context.transport, member.context.me, member.context.swarm)
+    return phrase, nodes_of(member.status(), peer_rows(member.stores)).need
 
 
 def test_a_node_that_is_not_needed_unloads_follows_nothing_says_so_and_is_called_back():
@@ -45,19 +56,21 @@ def test_a_node_that_is_not_needed_unloads_follows_nothing_says_so_and_is_called
     play(crowd(), program)
 
 
-def test_a_successor_wakes_nobody():
+@pytest.mark.parametrize("engine_start_s", [2.0, 120.0])
+def test_a_successor_wakes_nobody(engine_start_s):
     async def program(swarm):
         assert await swarm.until(lambda: len(resting(swarm)) == 8 - MIN_ON_DUTY, 900, 5.0)
         sleepers = resting(swarm).keys()
         await swarm.happen(Continue(0.0))
         began_at = swarm.now
         assert not await swarm.until(
-            lambda: any(swarm.lives[each].engine.alive for each in sleepers & swarm.lives.keys()), 100
+            lambda: any(swarm.lives[each].engine.alive for each in sleepers & swarm.lives.keys()),
+            2 * engine_start_s + 100,
         )
         assert all(life.context.recipe.is_successor for life in swarm.lives.values())
         assert resting(swarm).keys() == sleepers and len(swarm.trained_by(began_at + 30)) >= MIN_ON_DUTY
 
-    play(crowd(), program)
+    play(crowd(replace(PACE, engine_start_s=engine_start_s)), program)
 
 
 def test_a_resting_node_says_that_the_founder_is_away_and_gets_the_last_version_of_the_run():
@@ -67,10 +80,13 @@ def test_a_resting_node_says_that_the_founder_is_away_and_gets_the_last_version_
         await swarm.kill(0)
         await asyncio.sleep(60)
         assert "no leader (the last leader, node 0," in status_text(life.status(), datetime.now(UTC))
+        assert await told_to_newcomers(swarm) == ("nobody trains the model now, so your node will wait", "")
         swarm.start(0)
         assert await swarm.until(
             lambda: all(each.stores.versions.is_finished for each in swarm.lives.values()), 600, 5.0
         )
+        assert await told_to_newcomers(swarm) == (FINISHED, FINISHED)
+        assert not swarm.lives[0].status().training.advice
 
     play(crowd(knows_workers=False, last_version=12), program)
 

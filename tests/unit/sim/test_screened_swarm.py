@@ -145,9 +145,11 @@ def test_screening_keeps_the_equal_rewards_that_the_trainer_learns_from(monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("surplus", "searches"), [("auto", False), (4, True)])
+@pytest.mark.parametrize(
+    ("scorers", "surplus", "searches"), [((0, 1), "auto", False), ((0, 1), 4, True), ((), "auto", True)]
+)
 def test_a_leader_whose_judge_may_cost_money_searches_only_if_the_recipe_names_a_surplus(
-    monkeypatch, surplus, searches
+    monkeypatch, scorers, surplus, searches
 ):
     monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.9)
     monkeypatch.setattr("tests.sim.life.NodeConfig", partial(NodeConfig, reward=RewardSection(network=True)))
@@ -157,7 +159,7 @@ def test_a_leader_whose_judge_may_cost_money_searches_only_if_the_recipe_names_a
         made_per_trained = len(swarm.recorder.made) / sum(len(each.group_ids) for each in versions)
         assert made_per_trained > 2 if searches else made_per_trained < 1.25
 
-    play(replace(SWARM, learning=replace(LEARNING, scorers=(0, 1), surplus=surplus)), program)
+    play(replace(SWARM, learning=replace(LEARNING, scorers=scorers, surplus=surplus)), program)
 
 
 @pytest.mark.slow
@@ -182,3 +184,16 @@ def test_a_crowd_stops_searching_a_task_that_is_solved_and_resumes_when_groups_t
 
     pace = Pace(step_s=0.2, generate_s=2.0)
     play(replace(SWARM, num_nodes=9, pace=pace, learning=replace(LEARNING, surplus="auto")), program)
+
+
+def test_a_lone_leader_asks_for_workers_only_while_its_groups_teach(monkeypatch):
+    monkeypatch.setattr("p2prl.allocation.supply.MAX_BARREN", 24)
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 1.0 if step < 8 else 0.5)
+
+    async def program(swarm):
+        versions = await last_versions(swarm, 14, after=0)
+        solved, teaching = versions[6], versions[13]
+        assert solved.metrics[bottleneck.METRIC] == bottleneck.BARREN and not solved.alone_ms
+        assert bottleneck.needs_workers(teaching.metrics)
+
+    play(replace(SWARM, num_nodes=1, num_learners=1), program)
