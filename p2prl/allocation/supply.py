@@ -157,6 +157,10 @@ class Supply:
     def since_step_s(self, now: float) -> float:
         return 0.0 if self._began_at is None else now - self._began_at
 
+    def waited_s(self, now: float) -> float:
+        """Return how long the learner has been without a batch, which is 0 during a step."""
+        return 0.0 if self._idle_since is None else now - self._idle_since
+
     def _remaining_shortage_s(self) -> float:
         """Return the shortage that remains while the learner drains its queue.
 
@@ -205,18 +209,17 @@ class Supply:
     def is_overdue(self, now: float) -> bool:
         """Whether the learner has waited for a batch much longer than its recent steps took, with their waits."""
         longest_s = max((cycle.total_s for cycle in self.cycles), default=0.0)
-        return self._idle_since is not None and now - self._idle_since > max(MIN_PATIENCE_S, PATIENCE * longest_s)
+        return self.waited_s(now) > max(MIN_PATIENCE_S, PATIENCE * longest_s)
 
     def is_enough(self, now: float) -> bool:
         """Whether workers fill the batches without the leader's own engine, with groups of any kind."""
-        waited_s = 0.0 if self._idle_since is None else now - self._idle_since
         # After a long wait, the mean supply may still count workers that have left.
         has_stalled = len(self.cycles) > 1 and self.cycles[-1].idle_s >= max(
             MIN_PATIENCE_S, (PATIENCE - 1) * self._step_s
         )
         is_stocked = len(self._waiting) >= (1 + MAX_RESERVE) * self.num_slots
         is_supplied = is_stocked or (self.batches_per_step >= 1 and not has_stalled)
-        return is_supplied and waited_s < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
+        return is_supplied and self.waited_s(now) < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
 
     @property
     def _total_s(self) -> float:

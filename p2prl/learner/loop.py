@@ -19,10 +19,10 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.allocation import bottleneck
+from p2prl.allocation import bottleneck, shifts
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.screening import Selection
-from p2prl.allocation.shifts import START_S, Need, Shifts
+from p2prl.allocation.shifts import Need, Shifts
 from p2prl.allocation.supply import SUPPLY_HISTORY
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
@@ -187,7 +187,8 @@ class LearnerLoop:
             waiting=self._batches.waiting_of_new_keys(),
             is_new=lambda peer: self._context.trust.standing(peer).is_restricted,
             # The first cycle includes the start of the engines, and weighs on the diagnosis while it is remembered.
-            is_starting=supply.num_cycles <= SUPPLY_HISTORY and supply.since_step_s(now) < START_S,
+            # A longer wait than any start means that the workers on duty deliver nothing.
+            is_starting=supply.num_cycles <= SUPPLY_HISTORY and supply.waited_s(now) < shifts.START_S,
         )
 
     async def _run(self) -> None:
