@@ -26,7 +26,7 @@ HELPER_TEXT = {
     "barred": "this node's part of the training failed its checks, so it only generates",
     "revoked": "the founder no longer accepts this node's help with the training",
 }
-WORK_USE_TEXT = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
+WORK_USE_TEXT = {"used": "is used", "unused": "is not used (see below)", "pending": "is on its way"}
 REACHABILITY_TEXT = {"yes": "; others can reach it", "no": "; its port is closed to others"}
 IPFS_TEXT = {
     "connecting": "; connecting to IPFS",
@@ -251,7 +251,7 @@ def work_text(peer: PeerRow) -> str:
 PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "PEER": lambda peer: short(peer.peer_id),
     "NAME": lambda peer: peer.name or short(peer.peer_id),
-    "ROLE": lambda peer: "quarantine" if peer.quarantined else role_name(peer.role, peer.leader, peer.is_unneeded),
+    "ROLE": lambda peer: "quarantine" if peer.quarantined else role_name(peer),
     "WORK": work_text,
     "STATE": presence_text,
     "DEVICE": lambda peer: device_text(peer.accelerator_bytes),

@@ -19,7 +19,7 @@ from p2prl.allocation.delays import Delays
 from p2prl.allocation.quota import Quota, initial_quota, with_floor
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
-from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
+from p2prl.errors import BadRecord, NotMember, PeerError, StoreError, Unreachable
 from p2prl.leadership import election
 from p2prl.leadership.rank import rank
 from p2prl.network.transport import TopicHandler
@@ -366,10 +366,11 @@ class Leadership:
         rosters = self._context.rosters
         has_expired = rosters.founder and rosters.newest and not rosters.learners()  # which has a notice of its own
         is_replayed = self._lease_age_s > OLD_LEASE_S and not self.leads
-        needs_no_notice = (
-            has_expired or (self._context.can_learn and not is_replayed) or NONE_IS_ABLE in self._context.log.notices
-        )
-        needs_no_notice = needs_no_notice or self._context.recipe.is_outdated
+        is_explained = {
+            NONE_IS_ABLE,
+            NotMember.code,
+        } & self._context.log.notices.keys() or self._context.recipe.is_outdated
+        needs_no_notice = has_expired or is_explained or (self._context.can_learn and not is_replayed)
         if needs_no_notice or self._context.now() - (began if heard_at is None else heard_at) < ALONE_S:
             self._context.log.clear(NO_LEARNER)
             return

@@ -2,6 +2,8 @@
 
 from p2prl.telemetry.status import TrainingStatus
 
+MIN_SPEED_UP = 1.1  # A smaller estimate is no gain to speak of.
+
 
 def progress_text(step: int, goal: int, step_s: float | None) -> str:
     """Return "version 30 of 120, about 12 min left", where a step takes `step_s`."""
@@ -13,7 +15,7 @@ def progress_text(step: int, goal: int, step_s: float | None) -> str:
 
 def pace_text(training: TrainingStatus) -> str:
     """Compare the swarm with its leader alone. More groups shorten a run only as far as the model learns from them."""
-    if not training.speed_up:
+    if not training.speed_up or training.speed_up < MIN_SPEED_UP:
         return ""
     text = f"up to {training.speed_up:.1f} times as many groups that teach as the leader alone"
     if training.step_speed_up and training.step_speed_up < training.speed_up:

@@ -59,6 +59,7 @@ class Change(Record, frozen=True, kw_only=True):
 
 class SwarmStatus(Record, frozen=True, kw_only=True):
     id: str = ""
+    run: str = ""  # Commands take this id, which a successor keeps.
     recipe: str = ""
     policy_version: str = ""  # the newest, TERM.STEP.HASH8
     term: int = 0  # the election term, which rises with each new leader
@@ -305,9 +306,8 @@ class PeerRow(Record, frozen=True, kw_only=True):
     our_run_share: float | None = None  # as `our_share`
     work: str = ""  # that the last versions have from it: "rollouts", "gradients" or "rollouts and gradients"
     checked: tuple[int, int] | None = None  # as in `GivenStatus`
-    is_unneeded: bool = (
-        False  # Its role is "resting" because the swarm has enough workers, and not by its owner's wish.
-    )
+    is_unneeded: bool = False  # It rests because the swarm has enough workers, and not by its owner's wish.
+    is_helper: bool = False  # The founder of a public swarm has accepted it.
     is_removed: bool = False  # by the owner of a swarm among friends
 
     @property
@@ -453,11 +453,15 @@ class ConfigValue(Record, frozen=True, kw_only=True):
     origin: str = "default"
 
 
-def role_name(role: str, leads: bool, is_unneeded: bool = False) -> str:
+def role_name(node: PeerRow) -> str:
     """Name a node's role for people. `web/static/peers.js` has the same words."""
-    if role == "resting":
-        return "resting" if is_unneeded else "paused"
-    return "leader" if leads else {"full": "worker", "rollout": "worker"}.get(role, role)
+    if node.role == "resting":
+        return "resting" if node.is_unneeded else "paused"
+    if node.leader:
+        return "leader"
+    if node.is_helper:
+        return "helper"
+    return "worker" if node.role in ("full", "rollout") else node.role
 
 
 def rfc3339(unix: float) -> str:

@@ -69,16 +69,15 @@ def nodes_of(status: Status, peers: Sequence[PeerRow]) -> Nodes:
         name=node.name,
         role=role,
         is_unneeded=status.is_resting,
+        is_helper=status.given.helper == "accepted",
         leader=status.swarm.role == "leader",
         run_groups=status.given.run_groups,
         run_share=status.given.run_groups / max(1, status.training.counted_groups),
     )
-    is_led = any(each.leader for each in (own, *peers))
-    need = need_text(needs_workers(status.training.last)) if is_led else ""
     return Nodes(
         [own, *(peer for peer in peers if peer.name and not peer.quarantined)],
         status.swarm.num_nodes,
-        FINISHED if "finished" in status.state.reasons else need,
+        need_text(needs_workers(status.training.last)) if status.training.bottleneck else "",
     )
 
 
@@ -163,7 +162,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
             "Model": card.model,
             "Steps": f"{versions.head.step:,}{last}",
             "Nodes": f"{nodes.num_online:,}" if nodes.num_online else "",
-            "Help": nodes.need,
+            "Help": FINISHED if versions.is_finished else nodes.need,
         },
         costs=_costs(home, recipe, measured_pace(chain[-RECENT_VERSIONS:], nodes.num_online)),
         runs_completions=runs_completions(recipe),
@@ -176,7 +175,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
 
 
 def _member(node: PeerRow) -> tuple[str, str, str]:
-    role = "offline" if node.is_absent else role_name(node.role, node.leader, node.is_unneeded)
+    role = "offline" if node.is_absent else role_name(node)
     return node.name, role or "-", f"{node.run_groups:,} ({node.run_share or 0.0:.1%})"
 
 

@@ -177,6 +177,7 @@ def _swarm(stores: Stores, meeting: MeetingLoop) -> status.SwarmStatus:
     live = stores.peers.live()  # includes this node
     return status.SwarmStatus(
         id=stores.context.swarm.hex(),
+        run=stores.context.recipe.run_id,
         recipe=stores.context.recipe.name,
         policy_version=str(stores.leadership.newest),
         term=stores.leadership.term,
@@ -262,7 +263,8 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
     base = evaluations.base
     unknown = [None] * evaluations.num_sets
     sets = zip(evaluation.score.sets if evaluation else unknown, base.sets if base else unknown, strict=True)
-    limit = bottleneck.stated_in({} if stores.versions.is_finished else metrics)
+    is_training = stores.leadership.is_leader_online and not stores.versions.is_finished
+    limit = bottleneck.stated_in(metrics if is_training else {})
     best = best_trained(stores.evaluation.ranked)
     step_s = _step_s(stores)
     at_start = stores.evaluation.history.reliable().get(recipe.start.step)

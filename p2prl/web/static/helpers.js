@@ -1,7 +1,7 @@
 // The part of the peers view in which the founder of a public swarm accepts and revokes helpers.
 import { html, nothing } from './vendor/lit-html.js';
 import { outcome } from './controls.js';
-import { count } from './words.js';
+import { count, forThisRun } from './words.js';
 
 const isListed = (row) => ['accepted', 'barred'].includes(row.state);
 
@@ -13,7 +13,7 @@ export function helpers(state, actions) {
   // The form keeps this list, so that nobody who offers while it is open is accepted unseen.
   const button = report.has_key
     ? html`<button @click=${() => actions.show({ choosing: rows })}>Accept or revoke helpers</button>`
-    : html`<p class="dim">That needs the founder's key. See: <code>${status.node.command} swarm helpers</code></p>`;
+    : html`<p class="dim">That needs the founder's key. See: <code>${forThisRun(status, 'swarm helpers')}</code></p>`;
   return html`
     <section id="helpers">
       <h2>Helpers</h2>

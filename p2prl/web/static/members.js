@@ -1,6 +1,7 @@
 // The part of the peers view in which the owner of a swarm among friends removes members and replaces the invite.
 import { html, nothing } from './vendor/lit-html.js';
 import { outcome } from './controls.js';
+import { forThisRun } from './words.js';
 
 export function members(state, actions) {
   if (!state.members || !state.recipe || state.recipe.learner.founder) return nothing;
@@ -22,7 +23,8 @@ function content(state, actions) {
   } = state;
   if (!owner) {
     return html`<p>
-      This swarm has no owner. To become it and remove a member: <code>${node.command} swarm revoke NAME</code>
+      This swarm has no owner. To become it and remove a member:
+      <code>${forThisRun(state.status, 'swarm revoke NAME')}</code>
     </p>`;
   }
   if (owner !== node.peer_id) {

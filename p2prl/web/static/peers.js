@@ -21,7 +21,7 @@ const ORDERS = {
   name: (one, two) => one.name.localeCompare(two.name),
 };
 
-/** As `role_name` in telemetry/status.py, which does not know the helpers. */
+/** As `role_name` in telemetry/status.py. */
 function roleOf({ role, leader, is_unneeded: isUnneeded, isHelper }) {
   if (role === 'resting') return isUnneeded ? 'resting' : 'paused';
   if (leader) return 'leader';

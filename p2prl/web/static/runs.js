@@ -4,7 +4,8 @@ import { cards } from './plots.js';
 import { number, reward, table } from './words.js';
 
 const COMPARED = ['eval_reward', 'reward'];
-const MEASURING = /^(environment\.(name|params)|reward\.|tools\.|eval\.prompts)/; // settings that change what a score means
+// These settings change what a score means.
+const MEASURING = /^(environment\.|reward\.|tools\.|eval\.prompts|sampling\.(max_new_tokens|temperature|stop))/;
 
 export function runs(state) {
   if (!state.runs.length) return nothing;
@@ -28,8 +29,7 @@ export function runs(state) {
   const valuesOf = (run) => [html`${run.name} <code>${run.id}</code>`, (key) => run.settings[key], 'text'];
   const incomparable = html`
     <p id="incomparable" class="warn">
-      These runs differ in their tasks or rewards (${measuring.join(', ')}), so a higher curve need not be a better
-      model.
+      These runs differ in how they are scored (${measuring.join(', ')}), so a higher curve need not be a better model.
     </p>
   `;
   const differences = html`

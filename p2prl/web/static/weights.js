@@ -1,7 +1,7 @@
 // The page on the model: its versions, and how they get here.
 import { html, nothing } from './vendor/lit-html.js';
 import { activity } from './plots.js';
-import { amount, bar, bytes, count, reward, row, table, time } from './words.js';
+import { amount, bar, bytes, count, forThisRun, reward, row, table, time } from './words.js';
 
 const share = (part, whole) => (whole ? `${Number(((100 * part) / whole).toPrecision(2))}%` : '-');
 
@@ -14,16 +14,16 @@ export function weights(state, actions) {
       Each training step makes a new version of the model. Nodes pass versions on to each other, mostly as small files
       with the changes since the version before.
     </p>
-    <div class="cards">${disk(report, status.node.command)}</div>
+    <div class="cards">${disk(report, status)}</div>
     ${fetches(status.fetches)}${activity(state, actions)} ${versions(report)}
   `;
 }
 
-function disk(report, command) {
+function disk(report, status) {
   const next = report.awaited;
   const best = ([version, value]) =>
     html`${version}, with a held-out score of ${reward(value)}. To save it:
-      <code>${command} export best-model --best</code>`;
+      <code>${forThisRun(status, 'export best-model --best')}</code>`;
   const awaited = () => [
     `${next.version}: ${next.whole_files} of ${count(next.num_files, 'file')}, ${bytes(next.here_bytes)} of ${bytes(
       next.num_bytes,
@@ -39,7 +39,7 @@ function disk(report, command) {
       bar(report.home_bytes, report.budget_bytes, 'disk space, share of the limit'),
     ]),
     row('Model size', bytes(report.full_bytes)),
-    row('To try it', html`<code>${command} chat</code>`),
+    row('To try it', html`<code>${forThisRun(status, 'chat')}</code>`),
   ];
   return html`
     <section>

@@ -91,6 +91,9 @@ export const bar = (part, whole, label) =>
 export const options = (choices, chosen) =>
   choices.map(([value, label]) => html`<option value=${value} .selected=${value === chosen}>${label}</option>`);
 
+/** Return a command that acts on this node's run, even after its home has started another. */
+export const forThisRun = ({ node, swarm }, words) => `${node.command} ${words} --recipe ${swarm.run}`;
+
 /** Set the commands of a text, which stand between backticks, as code. */
 export const withCommands = (text) =>
   text.split('`').map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));

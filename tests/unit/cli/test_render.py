@@ -137,3 +137,7 @@ def test_advice_names_the_program_the_home_and_the_run_once(monkeypatch, written
     place = (("--home", "/my p2prl data"), "my run.toml")
     expected = shown.format("'/my code/bin/p2prl' --home '/my p2prl data'")
     assert as_typed(written, *place) == as_typed(expected, *place) == expected
+
+
+def test_an_accepted_helper_is_not_called_a_worker():
+    assert "helper" in peers_text([PeerRow(name="ann", role="full", is_helper=True)])

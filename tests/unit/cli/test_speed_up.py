@@ -114,6 +114,7 @@ def test_plan_and_status_tell_more_rollouts_from_more_steps():
     assert many.factor == pytest.approx(many.num_groups / 16 * many.step_factor) and many.num_groups > 16
     text = status_text(Status(training=TrainingStatus(speed_up=2.6, step_speed_up=1.3)), datetime.now(UTC))
     assert "2.6 times as many groups that teach" in text and "1.3 times as many steps" in text
+    assert "as many groups" not in status_text(Status(training=TrainingStatus(speed_up=0.1)), datetime.now(UTC))
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from tests.unit.sim.test_revocation import after_versions, notices
 pytestmark = pytest.mark.slow
 
 
-def play(program):
-    learning = Learning(groups_per_step=8, max_in_flight=8)
+def play(program, **values):
+    learning = Learning(groups_per_step=8, max_in_flight=8, **values)
     pace = Pace(step_s=5.0, generate_s=2.0)
     simulator.play(Scenario(5, 1e5, 1, pace=pace, learning=learning, polls_rarely=True), program)
 
@@ -167,3 +167,13 @@ def test_nothing_that_a_removed_member_has_sent_is_trained_on(is_named, leader):
 
     pace = Pace(step_s=10.0, generate_s=1.0)
     simulator.play(scenario(3, 0, pace, groups_per_step=4, scorers=(leader,)), program)
+
+
+def test_a_removed_worker_is_not_told_to_wait_for_a_learner():
+    async def program(swarm):
+        await shared_version(swarm, 0, 1, 2, 3, 4)
+        await revoke(swarm, keep=(1, 2, 3), remove=(4,))
+        await asyncio.sleep(90)
+        assert "not_member" in notices(swarm.lives[4]) and "no_learner" not in notices(swarm.lives[4])
+
+    play(program, scorers=(0, 1))

@@ -30,10 +30,10 @@ def resting(swarm):
 
 
 async def told_to_newcomers(swarm):
-    """Return what node 1 says of the need for help when somebody joins, and on its public page."""
+    """Return what node 1 says of the need for help when somebody joins, and in its status or public page."""
     member = swarm.lives[1]
     _, phrase = await ask_for_pace(swarm.lives[2].context.transport, member.context.me, member.context.swarm)
-    return phrase, nodes_of(member.status(), peer_rows(member.stores)).need
+    return phrase, nodes_of(member.status(), []).need or member.status().training.advice
 
 
 def test_a_node_that_is_not_needed_unloads_follows_nothing_says_so_and_is_called_back():
@@ -85,8 +85,7 @@ def test_a_resting_node_says_that_the_founder_is_away_and_gets_the_last_version_
         assert await swarm.until(
             lambda: all(each.stores.versions.is_finished for each in swarm.lives.values()), 600, 5.0
         )
-        assert await told_to_newcomers(swarm) == (FINISHED, FINISHED)
-        assert not swarm.lives[0].status().training.advice
+        assert await told_to_newcomers(swarm) == (FINISHED, "")
 
     play(crowd(knows_workers=False, last_version=12), program)
 
