@@ -366,10 +366,8 @@ class Leadership:
         rosters = self._context.rosters
         has_expired = rosters.founder and rosters.newest and not rosters.learners()  # which has a notice of its own
         is_replayed = self._lease_age_s > OLD_LEASE_S and not self.leads
-        is_explained = {
-            NONE_IS_ABLE,
-            NotMember.code,
-        } & self._context.log.notices.keys() or self._context.recipe.is_outdated
+        notices = self._context.log.notices
+        is_explained = NONE_IS_ABLE in notices or NotMember.code in notices or self._context.recipe.is_outdated
         needs_no_notice = has_expired or is_explained or (self._context.can_learn and not is_replayed)
         if needs_no_notice or self._context.now() - (began if heard_at is None else heard_at) < ALONE_S:
             self._context.log.clear(NO_LEARNER)
