@@ -103,6 +103,11 @@ def test_the_cost_of_kills_comes_from_the_stored_runs(capsys):
             "0 helpers: 3.9 times as fast (seconds by seed: 151, 195, 174",
         ),
         (
+            "scan-64",
+            "crowd.jsonl --target 0.3 --arms alone:learner.groups_per_step=32,3:up_mbit=20:latency_s=0.05",
+            "2.3 times as fast (seconds by seed: 103, 178, 66",
+        ),
+        (
             "word-problems-grpo",
             "word-problems.jsonl --target 1 --arms alone:learner.learning_rate=2e-4",
             "end 0.540 (0.485 to 0.560)",
