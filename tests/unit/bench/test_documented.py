@@ -103,6 +103,11 @@ def test_the_cost_of_kills_comes_from_the_stored_runs(capsys):
             "0 helpers: 3.9 times as fast (seconds by seed: 151, 195, 174",
         ),
         (
+            "word-problems",
+            "crowd.jsonl --target 0.55 --arms alone:learner.groups_per_step=16",
+            "seconds by seed: 281, 675, 631",
+        ),
+        (
             "scan-64",
             "crowd.jsonl --target 0.3 --arms alone:learner.groups_per_step=32,3:up_mbit=20:latency_s=0.05",
             "2.3 times as fast (seconds by seed: 103, 178, 66",
