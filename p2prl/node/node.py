@@ -70,7 +70,7 @@ from p2prl.peers.invites import is_guest
 from p2prl.peers.loop import greet_as_visitor
 from p2prl.peers.meeting import known_secret, meeting_for
 from p2prl.peers.ownership import settle_owner
-from p2prl.peers.store import saved_addresses
+from p2prl.peers.store import save_addresses, saved_addresses
 from p2prl.planning.demands import extra_demands
 from p2prl.planning.hardware import free_memory
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node, spare_ram, total_memory
@@ -364,6 +364,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe, launcher: La
         settle_owner(home, recipe, identity)
         database = open_database(home.database, clock.unix())
         on_failure.callback(database.close)
+        save_addresses(database, recipe.root_id, config.swarm.join)  # The next start may come without the invite.
         known = saved_addresses(database, recipe.root_id)
         model = await outlast_outages(recipe, home, lambda: _prepare_files(home, config, recipe, known))
         not_moved = await asyncio.to_thread(relocate, home)

@@ -3,7 +3,7 @@
 It saves their addresses in the database. How far a peer is trusted belongs to `trust/`.
 """
 
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Sequence, Set
 
 from p2prl import __version__
 from p2prl.core.context import NodeContext
@@ -22,6 +22,17 @@ def saved_addresses(database: Database, root: bytes) -> list[str]:
     """Return the addresses of peers that earlier runs saved, the newest first. `root` is the id of the first recipe."""
     rows = database.run("SELECT address FROM addresses WHERE swarm IN (?, x'') ORDER BY number DESC", (root,))
     return [address for (address,) in rows]
+
+
+def save_addresses(database: Database, root: bytes, addresses: Sequence[str]) -> None:
+    """Keep these addresses, and the newest earlier ones up to MAX_ADDRESSES in all. Raises StoreError."""
+    if not addresses:
+        return
+    with database.transaction():
+        rows = [(address, root) for address in addresses]
+        database.run_each("INSERT OR REPLACE INTO addresses (address, swarm) VALUES (?, ?)", rows)
+        kept = "SELECT number FROM addresses ORDER BY number DESC LIMIT ?"
+        database.run(f"DELETE FROM addresses WHERE number NOT IN ({kept})", (MAX_ADDRESSES,))
 
 
 class Peers:
@@ -227,12 +238,7 @@ class Peers:
         return tuple(address for address in addresses if named_peer(address) not in removed)
 
     def save_addresses(self) -> None:
-        """Keep the newest MAX_ADDRESSES addresses that the user named, or at which peers answered. Raises StoreError."""
-        bootstraps = self._context.config.swarm.join
+        """Keep the addresses that the user named, and those at which peers answered. Raises StoreError."""
         context = self._context
-        if addresses := (*bootstraps, *self._members.good_addresses()):
-            with self._database.transaction():
-                rows = [(address, context.recipe.root_id) for address in addresses]
-                self._database.run_each("INSERT OR REPLACE INTO addresses (address, swarm) VALUES (?, ?)", rows)
-                kept = "SELECT number FROM addresses ORDER BY number DESC LIMIT ?"
-                self._database.run(f"DELETE FROM addresses WHERE number NOT IN ({kept})", (MAX_ADDRESSES,))
+        addresses = (*context.config.swarm.join, *self._members.good_addresses())
+        save_addresses(self._database, context.recipe.root_id, addresses)

@@ -160,6 +160,16 @@ def test_a_port_in_use_stops_the_start(make_node, taken: int, key: str) -> None:
 
 
 @pytest.mark.slow
+def test_an_invite_is_needed_only_once_even_if_the_first_start_fails(make_node, taken: int) -> None:
+    host = make_node("host").start()
+    host.wait(lambda: host.step() >= 1, "first version")
+    guest = make_node("guest").start("--set", f"web.port={taken}", "--join", host.status()["swarm"]["addresses"][0])
+    assert guest.process.wait(60) == 6, guest.log
+    guest.start()
+    guest.wait(lambda: guest.status().get("swarm", {}).get("peers_alive"), "the host")
+
+
+@pytest.mark.slow
 def test_ctrl_c_drains_and_loses_nothing(make_node) -> None:
     """Ctrl-C in a terminal reaches the whole process group."""
     node = make_node("one").start()

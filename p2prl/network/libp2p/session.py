@@ -337,7 +337,8 @@ def _listen_addresses(settings: Settings) -> list[str]:
         except OSError as error:
             raise PreflightFailed(
                 f"can't listen on {' and '.join(hosts)} port {settings.port}: {error.strerror}. "
-                "Stop what uses it, or choose another: --set swarm.port=PORT (0: any free one)"
+                "Stop what uses it, or choose another: --set swarm.port=PORT (0: any free one). "
+                "For a second node on this machine, add: --set web.port=0 --set swarm.port=0"
             ) from None
         port = settings.port if settings.loopback else probe.getsockname()[1]
     return [f"{addresses.host_part(each)}/tcp/{port}" for each in hosts]
