@@ -132,7 +132,7 @@ def describe(start: Start, newest: Evaluation, *, is_out_of_100: bool, best_by: 
 def most_improved(pairs: Sequence[TrainedSample]) -> BeforeAndAfter | None:
     """Choose from `SampleReader.compare`'s groups, of which each two are an older and a newer version's for one prompt."""
     both = list(zip(pairs[::2], pairs[1::2], strict=True))
-    improved = [pair for pair in both if _gain(pair) > (0.0, 0.0)]
+    improved = [pair for pair in both if _gain(pair)[0] > 0]
     if not improved:
         return None
     before, after = max(improved, key=_gain)

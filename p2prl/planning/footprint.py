@@ -168,7 +168,8 @@ def daily_traffic(recipe: Recipe, pace: Pace) -> Traffic:
     """Return the traffic of a worker that makes an equal share of the rollouts, and passes versions on like the others."""
     num_versions = DAY_S / pace.version_s
     # The leader sends each version at least once, and the other nodes share the remaining copies.
-    passed_on = (pace.num_nodes - 1) / (pace.num_nodes + 1)
+    # A public swarm may grow at any time, and each node then passes on about one copy.
+    passed_on = 1.0 if recipe.learner.founder else (pace.num_nodes - 1) / (pace.num_nodes + 1)
     chatter = CHATTER_BYTES_PER_S * DAY_S
     return Traffic(
         down=int(num_versions * pace.version_bytes + chatter),

@@ -108,6 +108,7 @@ def test_58_a_helper_that_forges_is_barred_until_it_is_revoked_under_any_roster_
         assert await swarm.until(lambda: NOTICE in health(swarm, swarm.leader() or 0), 900, 2.0)
         await versions_in(swarm, 60)
         assert {row.peer_id: row.state for row in helpers_report(swarm.lives[0].stores).helpers}[forger] == "barred"
+        assert all(row.is_offering for row in helpers_report(swarm.lives[2].stores).helpers), "none is away"
         swarm.name_learner(1)
         await versions_in(swarm, 60)
         await swarm.kill(swarm.leader())

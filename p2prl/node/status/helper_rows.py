@@ -21,7 +21,7 @@ def helpers_report(stores: Stores) -> HelpersReport:
                 peer_id=peer,
                 name=stores.peers.name_of(peer),
                 state=_state(context.helpers, peer),
-                is_offering=peer in offering,
+                is_offering=context.offers_gradients if peer == context.me else peer in offering,
                 accelerator_bytes=infos[peer].accelerator_bytes if peer in infos else None,
                 run_groups=stores.contributors.groups_of(peer),
             )

@@ -13,7 +13,9 @@ export function helpers(state, actions) {
   // The form keeps this list, so that nobody who offers while it is open is accepted unseen.
   const button = report.has_key
     ? html`<button @click=${() => actions.show({ choosing: rows })}>Accept or revoke helpers</button>`
-    : html`<p class="dim">That needs the founder's key. See: <code>${forThisRun(status, 'swarm helpers')}</code></p>`;
+    : html`<p class="dim">
+        Only the founder's key can accept or revoke helpers. See: <code>${forThisRun(status, 'swarm helpers')}</code>
+      </p>`;
   return html`
     <section id="helpers">
       <h2>Helpers</h2>

@@ -65,6 +65,7 @@ def test_the_example_is_the_prompt_that_gained_most():
     shown = _describe_achievement("it has improved", most_improved(pairs))
     assert "hard\nBefore (version 0, reward 0):\n    worth 0.0\nNow (version 40, reward 1):\n    worth 1.0" in shown
     assert most_improved(pairs[:2]) is None, "nothing has improved"
+    assert most_improved([sample(0, "hard", 0.0, 0.0), sample(40, "hard", 0.0, 1.0)]) is None, "both shown would fail"
 
 
 def test_a_reward_on_another_scale_is_not_out_of_100(run):
