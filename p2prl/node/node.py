@@ -28,8 +28,8 @@ from p2prl.core.lineage import Lineage
 from p2prl.core.members import Admission, Members
 from p2prl.core.pause import Pause, read_limits
 from p2prl.core.ports import Ports
-from p2prl.core.roster import Rosters
 from p2prl.core.supervisor import end_tasks
+from p2prl.core.swarm_key import open_identity
 from p2prl.core.traffic_budget import TrafficBudget, bytes_in
 from p2prl.errors import ConfigError, HomeLocked, P2prlError, PeerError, SwarmUnreachable
 from p2prl.founder_code.client import RewardClient
@@ -120,26 +120,6 @@ def make_children(
     environment.on_death(on_death)
     engine = GpuEngines(engines) if len(engines) > 1 else engines[0]
     return Ports(engine, trainer, environment), (*engines, trainer)
-
-
-def open_identity(home: Home, recipe: Recipe) -> tuple[Identity, Path]:
-    """Return the node's key in the swarm, and its file. Raises ConfigError.
-
-    Each public swarm (with its successors) gets its own key, so that nobody can link the node across
-    swarms. The key is derived from the home's identity, so a backup of that file is enough.
-    """
-    own = Identity.load(home.identity)
-    swarm_home = home.of(recipe.swarm_id)
-    if not recipe.learner.founder:  # a private swarm
-        return own, home.identity
-    roster = Rosters(recipe, swarm_home.roster, SystemClock()).newest  # the founder's signed list of learners
-    if roster is not None and own.peer_id in (learner.peer_id for learner in roster.learners):
-        return own, home.identity  # the roster names the home's own key
-    key = own.for_swarm(recipe.root_id)
-    if not swarm_home.swarm_identity.exists():
-        swarm_home.swarm_identity.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        key.save(swarm_home.swarm_identity)
-    return key, swarm_home.swarm_identity
 
 
 class Node:

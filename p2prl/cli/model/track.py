@@ -69,7 +69,7 @@ def track(ctx: click.Context, kind: str, project: str, once: bool, run: str) -> 
 
 def run_of(home: Home, recipe: Recipe, project: str) -> Run:
     """Return this node's tracker run. Each node has its own, because two nodes may share an account."""
-    from p2prl.node.node import open_identity
+    from p2prl.core.swarm_key import open_identity
 
     first, _ = Lineage(recipe, home).recipe_of(recipe.root_id) or (recipe, "")
     key, _ = open_identity(home, recipe)

@@ -40,7 +40,7 @@ def show_id(ctx: click.Context, recipe: str | None, as_json: bool) -> None:
     A node has a different id in each public swarm, so that the id does not reveal its other swarms. Without RECIPE,
     this uses the recipe that ran last.
     """
-    from p2prl.node.node import open_identity
+    from p2prl.core.swarm_key import open_identity
     from p2prl.runtime.identity import Identity  # cryptography takes a while to load
 
     home = home_of(ctx)

@@ -17,9 +17,9 @@ from p2prl.api.client import Daemon
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.core.roster import Rosters
+from p2prl.core.swarm_key import open_identity
 from p2prl.errors import ConfigError, NoDaemon, P2prlError, PeerError
-from p2prl.node.node import open_identity
-from p2prl.node.storage.stored_versions import StoredVersions, credit_over, read_versions
+from p2prl.node.storage.stored_versions import StoredVersions, read_versions
 from p2prl.recipe import outdated
 from p2prl.records import Manifest
 from p2prl.runtime import codec
@@ -71,10 +71,8 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
     swarms = versions.lineage()  # one for each recipe that this run has had
     for damage in filter(None, (credit_damage(each.home.own_manifests) for each in swarms)):
         echo(f"! {damage}. Check the disk.", err=True)
-    ever = credit_over(swarms, key.peer_id)
-    today = credit_over(swarms, key.peer_id, midnight(time.time()))
     if receipt:
-        ever = credit_over([versions], key.peer_id)  # members can check only the chain that they are on
+        ever = credit_of(versions.history(), key.peer_id)  # members can check only the chain that they are on
         if not ever.groups:
             raise ConfigError("the model has learned from none of your rollouts yet, so there is nothing to sign")
         if proof:
@@ -87,6 +85,11 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
             err=True,
         )
         return
+    histories = [each.history() for each in swarms]
+    ever, today = (
+        sum((credit_of(history, key.peer_id, since) for history in histories), Credit())
+        for since in (0.0, midnight(time.time()))
+    )
     contribution, example = _ask_node(home)
     if wants_json(ctx, as_json):
         progress = {"achievement": contribution.achievement, "improvement": example}

@@ -206,7 +206,7 @@ def _name_in_swarm(home: Home) -> str:
     """Return the id and name that status and peers show. A node has another key in each public swarm."""
     from p2prl import config
     from p2prl.core.runs import last_run
-    from p2prl.node.node import open_identity
+    from p2prl.core.swarm_key import open_identity
 
     with contextlib.suppress(P2prlError):
         status = Daemon.find(home).read("/api/v1/status", Status)

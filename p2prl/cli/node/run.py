@@ -168,7 +168,7 @@ def _is_volunteer(home: Home, setup: Setup) -> bool:
     """Whether the swarm is public, and nothing suggests that this node is one of its learners."""
     from p2prl.core.roster import Rosters
     from p2prl.core.runs import last_run
-    from p2prl.node.node import open_identity
+    from p2prl.core.swarm_key import open_identity
     from p2prl.runtime.clock import SystemClock
 
     if not setup.recipe.learner.founder or setup.settings.node.role == "learner":

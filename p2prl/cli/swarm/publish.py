@@ -200,7 +200,7 @@ def _origin() -> str:
 
 def _nodes(home: Home, recipe: Recipe) -> Nodes:
     """Return this node and its peers; if no node of this swarm runs here, the contributors that it knew last."""
-    from p2prl.node.node import open_identity
+    from p2prl.core.swarm_key import open_identity
 
     with contextlib.suppress(NoDaemon):
         node = attach(home)

@@ -1,14 +1,11 @@
 """Open the versions of a run in a node's home (its data directory), whether the daemon runs or not."""
 
-from collections.abc import Sequence
-
 from p2prl.core.runs import find_run
 from p2prl.node.storage import best_advice
 from p2prl.node.storage.stored_chain import stored_curves as stored_curves
 from p2prl.node.storage.stored_ranking import StoredRanking
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
-from p2prl.versions.chain.credit import Credit, credit_of
 
 
 class StoredVersions(StoredRanking):
@@ -32,8 +29,3 @@ def read_versions(home: Home, name: str = "") -> StoredVersions:
 def versions_of(home: Home, recipe: Recipe, text: str) -> StoredVersions:
     """Read a home for one recipe. Raises StoreError."""
     return StoredVersions.read(home, recipe, text)
-
-
-def credit_over(swarms: Sequence[StoredVersions], peer: str, since: float = 0.0) -> Credit:
-    """Sum up a peer's credit in several swarms of a lineage, for the versions published `since`, in unix seconds."""
-    return sum((credit_of(each.history(), peer, since) for each in swarms), Credit())

@@ -10,9 +10,9 @@ import tomlkit
 from p2prl.core.lineage import Lineage
 from p2prl.core.roster import Rosters
 from p2prl.core.runs import Run, find_recipe
+from p2prl.core.swarm_key import open_identity
 from p2prl.errors import ConfigError
 from p2prl.leadership.make_roster import make_roster
-from p2prl.node.node import open_identity
 from p2prl.operations.document import recipe_of
 from p2prl.operations.inputs.shared_data import share_columns
 from p2prl.operations.new_home import create_home

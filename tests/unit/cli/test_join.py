@@ -11,8 +11,8 @@ from p2prl.cli.node import run
 from p2prl.cli.swarm.join import JoinTarget, Setup, check_learners, introduce
 from p2prl.cli.terminal import Terminal
 from p2prl.config import NodeConfig
+from p2prl.core.swarm_key import open_identity
 from p2prl.errors import ConfigError
-from p2prl.node.node import open_identity
 from p2prl.node.public.swarm_news import METHOD, News
 from p2prl.operations import consent
 from p2prl.operations.members.founding import open_rosters

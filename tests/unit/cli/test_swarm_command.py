@@ -17,9 +17,9 @@ from p2prl import recipe
 from p2prl.cli.main import group
 from p2prl.cli.swarm import publish
 from p2prl.core.roster import Rosters
+from p2prl.core.swarm_key import open_identity
 from p2prl.node import contributors
 from p2prl.node.contributors import Contributor, Saved, Tally
-from p2prl.node.node import open_identity
 from p2prl.node.public import public_page
 from p2prl.peers.cards import Cards
 from p2prl.recipe import presets

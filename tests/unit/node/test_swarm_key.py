@@ -4,7 +4,7 @@ from pathlib import Path
 
 from benchmarks.recipes import plain_recipe
 from p2prl import recipe
-from p2prl.node.node import open_identity
+from p2prl.core.swarm_key import open_identity
 from p2prl.records import Roster, RosterLearner
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
