@@ -165,7 +165,7 @@ def has_folder(target: str, name: str) -> bool:
 
 def fetch_config(target: str) -> Path:
     """Return the path of the model's config.json in the cache of huggingface_hub."""
-    return _fetch_file(parse_repository(target), "config.json")
+    return _fetch_file(parse_repository(pin(target)), "config.json")
 
 
 def cached_folder(target: str) -> Path | None:

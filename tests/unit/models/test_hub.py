@@ -16,7 +16,7 @@ from transformers import Qwen3ForCausalLM
 from p2prl.errors import ConfigError, HubUnreachable, PreflightFailed
 from p2prl.models.export.card import Training
 from p2prl.models.export.export import Request, export, licence_of
-from p2prl.models.hub import SMALL_FILES, parse_repository, pin
+from p2prl.models.hub import SMALL_FILES, fetch_config, parse_repository, pin
 from p2prl.models.load import load_module, load_tokenizer, parse_source, prepare
 from p2prl.models.state import state_hash
 from p2prl.recipe.sections import RewardSection
@@ -101,6 +101,10 @@ def test_the_newest_commit_is_pinned(hub: Hub) -> None:
         pin(f"{NAME}@v2")
     with pytest.raises(ConfigError, match="no model people/other, or it is private"):
         pin("people/other")
+
+
+def test_a_config_is_fetched_by_the_name_alone(hub: Hub) -> None:
+    assert fetch_config(NAME).read_bytes() == (hub.folder / "config.json").read_bytes()
 
 
 def test_a_gated_model_says_where_to_accept_its_terms(hub: Hub, tmp_path: Path) -> None:
