@@ -331,7 +331,14 @@ def _write_task(home: Home, origin: Origin, request: RecipeRequest, reporter: Re
     read_demonstrations(home, document, request.demonstrations, request.params, reporter, images)
     if request.demonstrations is None:
         renew_demonstrations(home, document, copied, reporter, images)
-    share_columns(home, document, copied, lambda recipe: _may_call_reward(home, recipe, request, Reporter()))
+    is_converted = task and task is not request.environment and (task.reward is not None) == ("reward" in document)
+    share_columns(
+        home,
+        document,
+        copied,
+        lambda recipe: _may_call_reward(home, recipe, request, Reporter()),
+        converted=task.environment["name"] if task and is_converted else "",
+    )
     return task
 
 

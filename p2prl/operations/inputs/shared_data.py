@@ -39,11 +39,16 @@ MAX_LISTED = 50
 
 
 def share_columns(
-    home: Home, document: TOMLDocument, origin: Recipe, may_run: Callable[[Recipe], bool] = lambda recipe: False
+    home: Home,
+    document: TOMLDocument,
+    origin: Recipe,
+    may_run: Callable[[Recipe], bool] = lambda recipe: False,
+    converted: str = "",
 ) -> None:
     """Let the document's data sets have just the columns that it reads. `origin` is the recipe that it is a copy of.
 
     `may_run` says whether the recipe's code may be called, to find the columns that it reads without naming them.
+    `converted` names a data set that has just been converted for this reward, and so has those columns already.
     """
     recipe = recipe_of(document, "the recipe")
     vars(recipe)["swarm_id"] = origin.swarm_id  # Files from peers are kept by swarm.
@@ -52,10 +57,12 @@ def share_columns(
     for table in (*members, *values.get("eval", {}).get("sets", ())):
         has_code = recipe.has_reward_code and any(table is member for member in members)
         bundle = consent.stored_bundle(recipe, home) if has_code else None
-        if data_file(home, recipe, table["name"]) is None or (has_code and bundle is None):
+        path = data_file(home, recipe, table["name"])
+        if path is None or (has_code and bundle is None):
             continue
         words = bundle and column_words(bundle.files, has_reset=recipe.tools.rows_are_tasks)
-        withheld = _share(home, recipe, table, words)
+        is_shared = table is members[0] and table["name"] == converted
+        withheld = column_names(path)[1] if is_shared else _share(home, recipe, table, words)
         is_tried = (table["name"], recipe.reward.hash) == (origin.environment.name, origin.reward.hash)
         if has_code and withheld and not is_tried and may_run(recipe):
             read = asyncio.run(_read_in_trial(home, recipe, table["name"], table["params"], withheld))
