@@ -80,7 +80,7 @@ def _row(stores: Stores, member: Member, live: Set[str], shares: Shares, team: T
         our_run_share=stores.contributors.groups_of(context.me) / num_counted if num_counted else None,
         checked=probation_of(stores, peer) if info and info.role != "relay" else None,
         is_unneeded=bool(info and info.is_unneeded),
-        is_helper=peer in context.helpers.accepted,
+        is_helper=peer in context.helpers.accepted and peer not in context.helpers.barred,
     )
 
 

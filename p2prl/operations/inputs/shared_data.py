@@ -62,7 +62,10 @@ def share_columns(
             continue
         words = bundle and column_words(bundle.files, has_reset=recipe.tools.rows_are_tasks)
         is_shared = table is members[0] and table["name"] == converted
-        withheld = column_names(path)[1] if is_shared else _share(home, recipe, table, words)
+        withheld = column_names(path)[1] if is_shared else []
+        # Data that came without some columns is checked for those that the recipe reads.
+        if not is_shared or (withheld and whole_file(home, recipe, table["name"]) == path):
+            withheld = _share(home, recipe, table, words)
         is_tried = (table["name"], recipe.reward.hash) == (origin.environment.name, origin.reward.hash)
         if has_code and withheld and not is_tried and may_run(recipe):
             read = asyncio.run(_read_in_trial(home, recipe, table["name"], table["params"], withheld))

@@ -196,3 +196,15 @@ def test_code_that_reads_a_withheld_column_gets_no_reward_and_a_remedy(function,
     functions.runner.close()
     assert values == (((None,),) if is_refused else ((3.0,),))
     assert ("'email'" in error and "--param columns=" in error) is is_refused
+
+
+def test_data_that_came_without_a_column_is_refused_for_code_that_reads_it(founder):
+    first = founder.new()
+    shared = data_file(founder.home, first, first.environment.name)
+    (founder.folder / "r.py").write_text(
+        "def f(completions, **row):\n    return [len(each) for each in row['level']]\n"
+    )
+    command = ["--home", "other", "recipe", "new", "y", "--data", str(shared), "--reward", "r.py", "--no-try"]
+    assert "this machine lacks the withheld column 'level'" in " ".join(
+        CliRunner().invoke(group, command).output.split()
+    )
