@@ -104,8 +104,9 @@ def test_the_cost_of_kills_comes_from_the_stored_runs(capsys):
         ),
         (
             "word-problems",
-            "crowd.jsonl --target 0.55 --arms alone:learner.groups_per_step=16",
-            "seconds by seed: 281, 675, 631",
+            "crowd.jsonl --target 0.55 --arms alone:learner.groups_per_step=16,"
+            "100:speed=0.33:up_mbit=20:latency_s=0.05:helpers=0",
+            "(seconds by seed: 217, 283;",
         ),
         (
             "scan-64",
