@@ -57,15 +57,10 @@ def share_columns(
     for table in (*members, *values.get("eval", {}).get("sets", ())):
         has_code = recipe.has_reward_code and any(table is member for member in members)
         bundle = consent.stored_bundle(recipe, home) if has_code else None
-        path = data_file(home, recipe, table["name"])
-        if path is None or (has_code and bundle is None):
+        if data_file(home, recipe, table["name"]) is None or (has_code and bundle is None):
             continue
         words = bundle and column_words(bundle.files, has_reset=recipe.tools.rows_are_tasks)
-        is_shared = table is members[0] and table["name"] == converted
-        withheld = column_names(path)[1] if is_shared else []
-        # Data that came without some columns is checked for those that the recipe reads.
-        if not is_shared or (withheld and whole_file(home, recipe, table["name"]) == path):
-            withheld = _share(home, recipe, table, words)
+        withheld = _share(home, recipe, table, words, is_done=table is members[0] and table["name"] == converted)
         is_tried = (table["name"], recipe.reward.hash) == (origin.environment.name, origin.reward.hash)
         if has_code and withheld and not is_tried and may_run(recipe):
             read = asyncio.run(_read_in_trial(home, recipe, table["name"], table["params"], withheld))
@@ -76,17 +71,21 @@ def share_columns(
             set_needs(document, FIRST_TO_WITHHOLD)
 
 
-def _share(home: Home, recipe: Recipe, table: Any, words: Collection[str] | None) -> list[str]:
-    """Name the file with the right columns in `table`, and return those that it withholds."""
+def _share(
+    home: Home, recipe: Recipe, table: Any, words: Collection[str] | None, *, is_done: bool = False
+) -> list[str]:
+    """Name the file with the right columns in `table`, unless that `is_done`, and return those that it withholds."""
     name = str(table["name"])
-    whole = whole_file(home, recipe, name)
-    assert whole is not None
+    path, whole = data_file(home, recipe, name), whole_file(home, recipe, name)
+    assert path is not None and whole is not None
     known = recall(home, name)
     params = {**(known.params if known else {}), "columns": [], **table["params"].unwrap()}
     wanted = {word.casefold() for word in (*(words or ()), *listed_columns(params))}
-    absent = column_names(whole)[1] if wanted and whole == data_file(home, recipe, name) else []
+    absent = column_names(whole)[1] if wanted else []
     if lacking := [column for column in absent if column.casefold() in wanted]:
         raise ConfigError(f"this machine lacks {label(lacking[0])} of {name}. Name the original data with --data DATA")
+    if is_done:
+        return column_names(path)[1]
     shared = share_file(home, whole, stem_of(name), params, words)
     if shared.hash != params.get("hash") and "hash" in params:
         table["name"] = shared.name
