@@ -213,4 +213,4 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
             if schedule.is_done(run):
                 break
     run.cpu_s = {stage: round(seconds, 3) for stage, seconds in node.cpu_s.items()}
-    run.leader_s = {activity: round(seconds, 1) for activity, seconds in swarm.leader_s.items()} if swarm else {}
+    run.leader_s = {activity: round(seconds, 3) for activity, seconds in swarm.leader_s.items()} if swarm else {}
