@@ -4,6 +4,7 @@
 ALL_TESTS_MUST_RUN=1, as in .ci/run, it fails instead, but for what BUT_FOR names: what the machine can't have at all.
 """
 
+import annotationlib
 import gc
 import importlib.util
 import io
@@ -20,6 +21,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from p2prl.records import Wire
 from p2prl.runtime import confine
 from p2prl.runtime.fork_server import ForkServer
 from tests import openenv_package
@@ -86,6 +88,12 @@ def check_needs(*needed: str) -> None:
 def pytest_configure(config):
     """Let all tests fork their engines and trainers from one process, as a demo does. xdist's workers inherit it."""
     config.add_cleanup(ForkServer().close)
+
+
+def pytest_collection_finish():
+    """Evaluate the limits in the records' annotations. Python would do that at first use, perhaps under a test's patch."""
+    for record in Wire.__subclasses__():
+        annotationlib.get_annotations(record)
 
 
 @pytest.hookimpl(wrapper=True)
