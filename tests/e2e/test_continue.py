@@ -48,18 +48,18 @@ def test_three_nodes_end_on_the_last_successor_with_the_trained_weights(make_nod
     edit(mine, "learning_rate = 0.0015", "learning_rate = 5e-5")
     first = json.loads(p2prl(founder.home, "recipe", "continue", "mine.toml", "--json"))
     assert first["changes"] == ["learner.learning_rate: 0.0015 → 5e-05"]
-    assert first["step"] >= 3 and first["optimiser_step"] is not None
+    assert first["step"] >= 3 and first["optimiser_step"] is None, "a schedule-free lead does not suit a lower rate"
     member.wait(
-        lambda: swarm_of(member) == first["swarm"] and member.step() > first["step"], "a version of the successor"
+        lambda: swarm_of(member) == first["swarm"] and member.step() > first["step"] + 3, "versions of the successor"
     )
     assert 0 < member.status()["training"]["last"]["lr"] <= 5e-5
-    assert "optimiser taken from the checkpoint" in founder.log
 
     (tmp_path / "rewards.py").write_text(REWARDS)
     mine.write_text(f'{mine.read_text()}\n[reward]\nfile = "rewards.py"\nfunctions = ["correct"]\n')
     assert "new code" in p2prl(founder.home, "recipe", "continue", "mine.toml", code=2)
     second = json.loads(p2prl(founder.home, "recipe", "continue", "mine.toml", "--trust-code", "--json"))
     assert second["parent"] == first["swarm"] and second["step"] > first["step"]
+    assert second["optimiser_step"] is not None
     founder.wait(lambda: swarm_of(founder) == second["swarm"], "the second successor")
     away.start("--role", "rollout", recipe=invite)
 
@@ -69,6 +69,7 @@ def test_three_nodes_end_on_the_last_successor_with_the_trained_weights(make_nod
             lambda node=node: swarm_of(node) == second["swarm"] and node.step() > second["step"], "the last successor"
         )
     assert [node.status()["node"]["peer_id"] for node in nodes] == keys
+    assert "optimiser taken from the checkpoint" in founder.log
     assert ran_the_file(founder) and not ran_the_file(member) and not ran_the_file(away)
     trained = read_versions(Home.locate(founder.home)).lineage()[1].version(second["step"])
     for node in nodes:

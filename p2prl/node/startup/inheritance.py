@@ -107,6 +107,9 @@ def optimiser_change(parent: Recipe, recipe: Recipe) -> str:
         return "learner.optimiser"
     if after.betas != before.betas:
         return "learner.betas"
+    # The weights would go on drifting towards the former fast iterate, and smaller steps could not correct that.
+    if after.optimiser == "schedule_free" and after.highest_rate < before.highest_rate:
+        return "learner.learning_rate"
     return "learner.max_grad_norm" if after.max_grad_norm < before.max_grad_norm else ""
 
 
