@@ -176,4 +176,4 @@ def _text(row: dict[str, Any], accuracy: float) -> str:
     needed = row["steps_to_accuracy"]
     reached = f"never reaches {accuracy}" if needed is None else f"reaches {accuracy} after {needed:.0f} steps"
     kept = "" if row["kept_share"] is None else f"; keeps {row['kept_share']:.0%} of the gain of {row['best_fresh']}"
-    return f"{row['name']}, seed {row['seed']}, rate {row['learning_rate']:g}: {curve}; {reached}{kept}"
+    return f"{row['name']}, seed {row['seed']}, rate {row['learning_rate']}: {curve}; {reached}{kept}"

@@ -87,7 +87,7 @@ def replay(
         click.echo(
             f"{run.objective:<{width}}  reward {first:.3f} -> {run.reward_final:.3f}, best {run.reward_best:.3f} of "
             f"{points + 1} points; {run.num_updates} updates, {run.num_skipped} skipped, learning rate "
-            f"{recipes[run.objective].learner.learning_rate:g}"
+            f"{recipes[run.objective].learner.learning_rate}"
         )
     noise = 0.5 / math.sqrt(4 * prompts)
     click.echo(f"\nChance moves a reward by about {noise:.3f}, or less. The plot and all figures are in {folder}")

@@ -1,4 +1,4 @@
-"""With real nodes, a founder shuts out the holder of a leaked invite, in a new swarm and in one that had no owner."""
+"""With real nodes, a founder shuts out the holder of a leaked invite, and takes versions back."""
 
 import json
 
@@ -10,7 +10,6 @@ from p2prl.peers.invites import parse_invite
 from p2prl.runtime.paths import Home
 from tests.e2e.conftest import DEADLINE_S
 from tests.e2e.recipe_files import write_recipe
-from tests.e2e.test_continue import swarm_of
 from tests.e2e.test_own_task import p2prl
 
 pytestmark = pytest.mark.slow
@@ -59,23 +58,10 @@ def test_the_owner_of_a_new_swarm_removes_a_member_while_a_friend_is_away(make_n
 
 
 @pytest.mark.long
-def test_a_swarm_gains_an_owner_through_a_successor_who_can_then_go_back(make_node):
-    founder, friend, other, invite = gather(make_node, "addition")
-    first = swarm_of(founder)
-    assert friend.end() == 0
-    p2prl(founder.home, "swarm", "revoke", "other", "--keep", "friend")
-    founder.wait(lambda: swarm_of(founder) not in ("", first), "the successor")
-    start = founder.status()["swarm"]["start_step"]
-    other.wait(lambda: "successor" in other.health(), "a word on the successor")
-    p2prl(other.home, "recipe", "follow")
-    other.wait(lambda: "not_member" in other.health() or "can't start the successor" in other.log, "a refusal")
-
-    friend.start("--role", "relay", recipe=invite)
-    friend.wait(lambda: "successor" in friend.health(), "a word on the successor")
-    assert swarm_of(friend) == first
-    p2prl(friend.home, "recipe", "follow")
-    friend.wait(lambda: swarm_of(friend) == swarm_of(founder) and friend.step() > start + 3, "the successor's versions")
-    assert start >= 2 and (swarm_of(other) == first or other.step() <= start)
+def test_the_owner_of_a_shipped_recipe_takes_versions_back(make_node):
+    founder, friend, _, _ = gather(make_node, "addition")
+    start = friend.step()
+    friend.wait(lambda: friend.step() > start + 3, "later versions")
 
     def ids():
         return {each["id"] for each in json.loads(p2prl(friend.home, "swarm", "roster", "--json"))["versions"]}

@@ -33,7 +33,7 @@ def copy_of_results(tmp_path, monkeypatch):
         pytest.param(
             "sharing --case 4x4090 --versions 1 --no-unshared", "| `4x4090` | 1 | 11 |  | ", marks=pytest.mark.long
         ),
-        pytest.param("crowd --volunteers 2 --minutes 10", "| 10 | 1.", marks=pytest.mark.long),
+        pytest.param("crowd --volunteers 2 --minutes 10", "| 10 | 175 | 1.05 |", marks=pytest.mark.long),
     ],
 )
 def test_a_benchmark_prints_its_figure(command, figure):
