@@ -49,6 +49,7 @@ class RunFacts:
     failed_call: str = ""
     is_finished: bool = False
     assumed_absolute: frozenset[str] = frozenset()  # These reward functions count as absolute in versions before 0.9.0.
+    undone_steps: Sequence[Step] = ()  # `without_undone` moves here what the last recovery has undone.
 
     @property
     def levels(self) -> RewardLevels:
@@ -93,12 +94,14 @@ class RunFacts:
         """Leave out the versions that a recovery has undone, and the rollouts that they generated."""
         steps = self.steps
         scores = self.scores
+        undone = self.undone_steps
         for recovery in self.recoveries:
+            undone = [step for step in steps if recovery.restored_step < step.number <= recovery.step] or undone
             steps = [step for step in steps if not recovery.restored_step < step.number <= recovery.step]
             scores = {
                 step: score for step, score in scores.items() if not recovery.restored_step < step < recovery.step
             }
-        return replace(self, steps=steps, scores=scores)
+        return replace(self, steps=steps, scores=scores, undone_steps=undone)
 
 
 def sampled_steps(first: int, last: int) -> list[int]:

@@ -52,6 +52,8 @@ def _held_out_fall(run: RunFacts) -> Iterator[Finding]:
         f"the model {'may have' if doubt else 'has'} become worse: the {ranking.score_name(run.recipe)} fell {signed}"
     )
     training = training_change(run.steps, fall.peak_step)
+    if math.isinf(training.error):  # Soon after a recovery, only the undone steps show why the score falls.
+        training = training_change(run.undone_steps, fall.peak_step)
     if training.change > CLEAR_ERRORS * training.error:
         message += f", while the training reward rose by {training.change:.2g}"
         fix = (
