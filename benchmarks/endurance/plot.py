@@ -25,6 +25,6 @@ def draw(result: Result, path: Path) -> None:
         for left, returned in zip(versions_of("friends leave"), versions_of("friends return"), strict=False):
             axes.axvspan(left, returned, color="0.92", label="both friends away")
     rewards.set(ylabel="reward", title=f"{result.task} on three real nodes")
-    rewards.legend(loc="lower center", bbox_to_keyframe=(0.68, 0), frameon=False)
+    rewards.legend(loc="lower center", bbox_to_anchor=(0.68, 0), frameon=False)
     staleness.set(xlabel="version", ylabel=f"share that is\n{STALE_AGE}+ versions old", ylim=(0, 1))
     figure.savefig(path, dpi=110)

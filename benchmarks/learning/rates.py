@@ -169,6 +169,6 @@ def draw(studies: Mapping[str, Runs], path: Path) -> None:
             for run in found:
                 axes.plot([*run.held_out], [*run.held_out.values()], style, label=arm if run is found[0] else None)
         axes.set(xlabel="training step", title=name)
-        axes.legend(frameon=False, ncols=2, loc="upper center", bbox_to_keyframe=(0.5, -0.2))
+        axes.legend(frameon=False, ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.2))
     panels[0].set_ylabel("held-out reward")
     figure.savefig(path, dpi=110)

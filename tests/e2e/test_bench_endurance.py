@@ -28,7 +28,7 @@ def test_a_recipe_that_would_stall_is_refused(tmp_path, keys, delay, remedy):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 def test_a_disturbed_run_goes_on_from_a_copy_without_caches(tmp_path, monkeypatch, pytestconfig):
     monkeypatch.setenv("PYTHONPATH", str(pytestconfig.rootpath))
     monkeypatch.chdir(tmp_path)

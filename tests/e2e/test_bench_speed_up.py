@@ -11,6 +11,7 @@ from benchmarks.learning.speed_up import Arm, speed_up, summary, time_to
 from benchmarks.learning.speed_up_run import Point, Run, Schedule
 from benchmarks.recipes import plain_recipe
 from p2prl.recipe import find
+from tests.e2e.recipe_files import write_recipe
 from tests.unit.cli.test_demonstrations import sums, write
 from tests.unit.cli.test_own_data import p2prl
 
@@ -115,7 +116,8 @@ def test_virtual_machines_share_steps_only_over_lines_that_allow_it(shared, tmp_
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_each_real_friend_contributes_to_a_race(shared, tmp_path):
+def test_each_real_friend_contributes_to_a_race(tmp_path):
+    shared = write_recipe(tmp_path, {"learner.groups_per_step": 64, "learner.committee": 4, "learner.part_share": 1.0})
     words = [shared, "--minutes", 1, "--points", 1, "--raw", tmp_path / "races.jsonl", "--home", tmp_path / "home"]
     (result,) = run(race, *words, "--rival", "addition", "--plot", tmp_path / "plot.png")["races"]
     assert max(result["alone"]["metrics"]["batch"]) == 32 < max(result["together"]["metrics"]["batch"])
