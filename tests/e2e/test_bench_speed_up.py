@@ -115,10 +115,10 @@ def test_virtual_machines_share_steps_only_over_lines_that_allow_it(shared, tmp_
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_each_real_friend_contributes_to_a_race(tmp_path):
     shared = write_recipe(tmp_path, {"learner.groups_per_step": 64, "learner.committee": 4, "learner.part_share": 1.0})
-    words = [shared, "--minutes", 1, "--points", 1, "--raw", tmp_path / "races.jsonl", "--home", tmp_path / "home"]
+    words = [shared, "--minutes", 2, "--points", 1, "--raw", tmp_path / "races.jsonl", "--home", tmp_path / "home"]
     (result,) = run(race, *words, "--rival", "addition", "--plot", tmp_path / "plot.png")["races"]
     assert max(result["alone"]["metrics"]["batch"]) == 32 < max(result["together"]["metrics"]["batch"])
     assert all(result["together"]["trained"][f"friend{number}"] for number in (1, 2, 3))

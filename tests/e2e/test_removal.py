@@ -64,7 +64,8 @@ def test_the_owner_of_a_shipped_recipe_takes_versions_back(make_node):
     friend.wait(lambda: friend.step() > start + 3, "later versions")
 
     def ids():
-        return {each["id"] for each in json.loads(p2prl(friend.home, "swarm", "roster", "--json"))["versions"]}
+        versions = json.loads(p2prl(friend.home, "swarm", "roster", "--json"))["versions"]
+        return {each["id"] for each in versions if each["step"] > start}
 
     discarded = ids()
     p2prl(founder.home, "swarm", "roster", "--go-on-from", str(start))
