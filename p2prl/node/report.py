@@ -71,7 +71,8 @@ def make_report(versions: StoredVersions) -> Report:
 
 def _report(versions: StoredVersions) -> Report:
     recipe = versions.recipe
-    run = _facts(versions, versions.head.step).without_undone()
+    facts = _facts(versions, versions.head.step)
+    run = facts.without_undone()
     learning = run.after_warm_start()
     report = Report(
         name=recipe.name,
@@ -79,7 +80,7 @@ def _report(versions: StoredVersions) -> Report:
         step=versions.head.step,
         is_finished=versions.is_finished,
         measure=ranking.score_name(recipe),
-        findings=tuple(diagnose(run)),
+        findings=tuple(diagnose(facts)),
         labels=_labels(learning),
         examples=examples_of(_sample_pairs(versions, learning if len(learning.scores) > 1 else run)),
     )

@@ -94,9 +94,9 @@ class RunFacts:
         """Leave out the versions that a recovery has undone, and the rollouts that they generated."""
         steps = self.steps
         scores = self.scores
-        undone = self.undone_steps
+        undone = []
         for recovery in self.recoveries:
-            undone = [step for step in steps if recovery.restored_step < step.number <= recovery.step] or undone
+            undone = [step for step in steps if recovery.restored_step < step.number <= recovery.step]
             steps = [step for step in steps if not recovery.restored_step < step.number <= recovery.step]
             scores = {
                 step: score for step, score in scores.items() if not recovery.restored_step < step < recovery.step

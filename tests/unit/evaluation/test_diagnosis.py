@@ -83,7 +83,7 @@ def test_a_decline_within_the_scores_own_errors_is_found_in_pairs():
     assert "training reward rose" in finding.message and "--version 0" in finding.command
     again = RunFacts(RECIPE, steps((8, {"reward": 0.4}), (8, {"reward": 1.0}), (4, {"reward": 0.4})), scores)
     again = replace(again, scores={0: scores[0], 19: scores[10], 20: scores[20]}, recoveries=[Recovery(17, 0)])
-    assert "overfits" in next(each.fix for each in diagnose(again.without_undone()) if each.code == "score_collapsed")
+    assert "overfits" in next(each.fix for each in diagnose(again) if each.code == "score_collapsed")
 
 
 @pytest.mark.parametrize(("before", "after", "is_named"), [(0.6, 0.0, True), (-0.01, -0.05, False), (0.0, -0.5, True)])
