@@ -50,7 +50,7 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
         assert RECOVERED in node.log
     leader, heir = sorted(friends, key=lambda node: "the score has collapsed" not in node.log)
     leader.kill()
-    last = max(116, heir.step() + 17)
+    last = max(160, heir.step() + 17)  # Learning resumes at step 110, and a new optimiser first lowers the score.
     owner.start("--trust-code", "--join", address(heir), recipe=path)
     owner.wait(lambda: owner.step() >= last, "later versions", 600)
     assert owner.end() == heir.end() == 0
