@@ -46,7 +46,7 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
         assert RECOVERED in node.log
     leader, heir = sorted(friends, key=lambda node: "the score has collapsed" not in node.log)
     leader.kill()
-    last = max(160, heir.step() + 17)  # Learning resumes at step 110, and a new optimiser first lowers the score.
+    last = max(160, heir.step() + 17)  # Learning resumes at step 110, and at this rate the score may dip at first.
     owner.start("--trust-code", "--join", address(heir), recipe=path)
     owner.wait(lambda: owner.step() >= last, "later versions", 600)
     assert owner.end() == heir.end() == 0
