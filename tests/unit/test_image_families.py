@@ -65,6 +65,9 @@ def prepared_case(name, work):
     case = SimpleNamespace(family=vision.CASES[name][0], cache=work / "cache")
     case.folder = vision.write(name, work / "model")
     case.recipe = vision.recipe_of(case.folder, case.cache)
+    vars(case.recipe)["swarm_id"] = bytes(
+        32
+    )  # It seeds the sampling, and would otherwise depend on the temporary folder.
     model = case.recipe.model
     case.files = prepare(model.source, case.cache, lambda _: None)
     case.base = Version(0, 0, case.files.hash)
