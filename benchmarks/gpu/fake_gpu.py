@@ -5,6 +5,7 @@ plan, and leaves only its planned copy of the base model on the card at the end 
 """
 
 import ctypes
+import os
 import re
 import shutil
 import subprocess
@@ -98,7 +99,7 @@ def cells() -> dict[str, Cell]:
     "--only", default="", metavar="REGEX", help='Run the cells with this in their name, like "4B, LoRA, 12 GB".'
 )
 def fake_gpu(report: Report, only: str) -> None:
-    """Check the planned card memory and RAM of common models on a fake GPU. Needs g++ and a CPU build of torch."""
+    """Check the planned card memory and RAM of common models on a fake GPU. Needs g++."""
     chosen = {name: cell for name, cell in cells().items() if re.search(only, name)}
     if not chosen:
         raise ConfigError(f'no cell has {only!r} in its name. Names look like "Qwen3 4B, LoRA, 12 GB"')
@@ -170,8 +171,13 @@ def fake_process() -> Iterator[ProcessPoolExecutor]:
     """Yield a process for `measure`. torch looks for a CUDA backend only once, so ours is loaded before torch is."""
     with tempfile.TemporaryDirectory() as folder:
         library = str(_build_backend(Path(folder)))
-        with ProcessPoolExecutor(1, get_context("spawn"), ctypes.CDLL, (library,)) as pool:
+        with ProcessPoolExecutor(1, get_context("spawn"), _load_backend, (library,)) as pool:
             yield pool
+
+
+def _load_backend(library: str) -> None:
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # Fake tensors would open a context on a real card.
+    ctypes.CDLL(library)
 
 
 def measure(cell: Cell, process: str, until: str = "") -> list[Stage]:
@@ -182,11 +188,11 @@ def measure(cell: Cell, process: str, until: str = "") -> list[Stage]:
 
 def _build_backend(folder: Path) -> Path:
     torch = Path(distribution("torch").locate_file("torch"))
-    if not shutil.which("g++") or (torch / "lib/libc10_cuda.so").exists():
-        raise ConfigError("this benchmark needs g++ and a CPU build of torch. On a GPU, run bin/gpu-check instead")
+    if not shutil.which("g++"):
+        raise ConfigError("this benchmark needs a C++ compiler. Install the package g++")
     library = folder / "fake_cuda.so"
     source = Path(__file__).with_name("fake_cuda.cpp")
-    linking = [f"-L{torch}/lib", f"-Wl,-rpath,{torch}/lib", "-lc10", "-ltorch_cpu"]
+    linking = [f"-L{torch}/lib", f"-Wl,-rpath,{torch}/lib", "-Wl,--no-as-needed", "-lc10", "-ltorch_cpu", "-ltorch"]
     subprocess.run(
         ["g++", "-std=c++20", "-shared", "-fPIC", f"-I{torch}/include", source, *linking, "-o", library], check=True
     )

@@ -100,7 +100,8 @@ def run(cell: Cell, process: str, until: str = "") -> list[Stage]:
 def engine_stages(cell: Cell, base: Path) -> Iterator[str]:
     plan = cell.plan.engine
     lora = lora_of(cell.recipe)
-    setup = Setup(source="", models_cache="", threads=1, stop_ids=(), pad_id=0, lora=lora)
+    # Compiled kernels and CUDA graphs need a real card.
+    setup = Setup(source="", models_cache="", threads=1, stop_ids=(), pad_id=0, lora=lora, compiles=False)
     engine = open_engine(setup, plan)
     engine.load(base, factories.BASE)
     yield "load"

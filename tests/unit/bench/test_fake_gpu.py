@@ -5,21 +5,17 @@ from unittest.mock import patch
 import pytest
 
 from benchmarks.gpu.fake_gpu import PROCESSES, SMALL_BYTES, cells, fake_process, faults, measure
-from p2prl.errors import ConfigError
 from p2prl.planning.machine import GPU_OVERHEAD, make_plan
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("g++")]
 CELLS = cells()
 QUICK = ("Qwen3 0.6B, full, 8 GB", "Qwen3 4B, LoRA, 8 GB")  # one takes turns, and one generates in int8
 
 
 @pytest.fixture(scope="module")
 def gpu():
-    try:
-        with fake_process() as process:
-            yield process
-    except ConfigError as error:
-        pytest.skip(str(error))
+    with fake_process() as process:
+        yield process
 
 
 @pytest.fixture(scope="module")
