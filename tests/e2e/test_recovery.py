@@ -55,7 +55,8 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
     chain = {each.version.step: each for each in stored.chain}
     (recovery,) = (each for each in chain.values() if RESTORED_STEP in each.metrics)
     restored = int(recovery.metrics[RESTORED_STEP])
-    assert recovery.version.hash == (chain[restored].version if restored else stored.base).hash  # The base may be best.
+    # The base may be best. It comes back as new adapters, which have another hash (unit/trainer/test_snapshots.py).
+    assert restored == 0 or recovery.version.hash == chain[restored].version.hash
     assert recovery.learner != chain[last].learner
     scores = {step: row["eval_reward"] for step, row in stored.curves().items() if "eval_reward" in row}
     assert scores[max(scores)] > (scores[0] + recovery.metrics["recovery_score"]) / 2 > min(scores.values())

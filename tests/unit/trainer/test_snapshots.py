@@ -104,6 +104,24 @@ def test_an_old_checkpoint_gives_a_paced_recipe_its_second_moments_alone(recipe,
     assert not any(state["exp_avg"].any() for state in later.optimiser.moments.values())
 
 
+def test_a_lora_run_that_goes_back_to_the_base_publishes_adapters_that_change_nothing(recipe, tools, tmp_path):
+    learner = recipe.learner.model_copy(update={"training": "lora", "learning_rate": 1e-2})
+    recipe = recipe.model_copy(update={"learner": learner})
+    policy, follower = (Policy.load(recipe, tmp_path) for _ in range(2))
+    base = DeltaBase(policy.version, "")
+
+    def logits_of(report=None):
+        if report:
+            follower.follow(Path(report.path), report.version)
+        return follower.module(input_ids=torch.tensor([[5, 6, 7]])).logits
+
+    expected = logits_of()
+    trainer = trainer_of(recipe, policy, tmp_path)
+    assert not logits_of(train(trainer, policy, tools, tmp_path / "1").report).equal(expected)
+    undone = trainer.handle(protocol.Train(2, tools.make_step(policy, 4, 2), str(tmp_path / "2"), restored=base))
+    assert logits_of(undone.report).equal(expected)
+
+
 def test_a_recovery_has_the_old_weights_and_no_checkpoint_brings_the_old_optimiser_back(
     recipe, policy, tools, tmp_path
 ):
