@@ -123,7 +123,8 @@ def test_a_held_out_decline_ends_with_rows_like_the_test_set():
 
     task = {"train": rows("w4"), "test": rows("w4 w5", "w6", "w5", count=64, first=130), "rewards": accuracy}
     model = markov_model({START: {4: 2, 5: 3}})
-    node, report, _ = follow_advice("score_collapsed", 16, QUICK, other_rows, model=model, **task)
+    settings = QUICK | {"learner.undoes_collapses": False}  # Else the leader may undo the decline before step 16.
+    node, report, _ = follow_advice("score_collapsed", 16, settings, other_rows, model=model, **task)
     assert (report.verdict, node.report().verdict) == ("worse", "improved")
 
 
