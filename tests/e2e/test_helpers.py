@@ -33,10 +33,20 @@ async def fetch(*args):
 CommitteeMember.fetch = fetch
 main()
 """
-CALLS_NOBODY = """
+# This leader calls nobody, and its steps take as long as a real model's. The pace of versions decides that of gossip.
+SLOW_AND_ALONE = """
+import asyncio
 from p2prl.allocation import shifts
 from p2prl.cli.main import main
+from p2prl.learner.loop import LearnerLoop
 
+train = LearnerLoop._train
+
+async def train_slowly(*args):
+    await asyncio.sleep(30)
+    return await train(*args)
+
+LearnerLoop._train = train_slowly
 shifts.NUM_FIRST_NEW = 0
 shifts.Shifts._call = lambda self, is_suited: False
 main()
@@ -100,8 +110,7 @@ def test_58_three_helpers_share_the_steps_of_eight_nodes_and_a_cheater_is_barred
 
 @pytest.mark.needs("ip")
 def test_a_resting_node_moves_less_than_150_megabytes_a_day(make_node, tmp_path):
-    founder, invite = found(make_node, tmp_path, {}, launcher=(sys.executable, "-c", CALLS_NOBODY))
-    p2prl(founder.home, "limits", "--share", "10%")
+    founder, invite = found(make_node, tmp_path, {}, launcher=(sys.executable, "-c", SLOW_AND_ALONE))
     volunteers = [make_node(f"volunteer{number}").start(recipe=invite) for number in range(11)]
     for node in volunteers:
         node.wait(
