@@ -17,6 +17,7 @@ import pytest
 
 from benchmarks.harness.processes import is_gone, words_of
 from p2prl.api.client import Daemon
+from p2prl.cli.node.service import STOP_S
 from p2prl.errors import P2prlError
 from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL
 from p2prl.runtime.paths import Home
@@ -110,10 +111,10 @@ class Running:
         return left
 
     def end(self) -> int:
-        """SIGTERM; the exit code."""
+        """Send SIGTERM, wait as long as a service manager would, and return the exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(30)
+        return self.process.wait(STOP_S)
 
 
 @pytest.fixture

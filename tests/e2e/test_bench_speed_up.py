@@ -109,8 +109,10 @@ def test_virtual_machines_share_steps_only_over_lines_that_allow_it(shared, tmp_
     words = [shared, "--arms", "3,3:up_mbit=0.01", "--steps", 2, "--prompts", 8, "--target", 2, "--raw", raw]
     shown = run(speed_up, *words, "--home", tmp_path / "home")
     assert [row["time_s_by_seed"] for row in shown["targets"]] == [[None], [None]]
-    assert ["adding gradients" in shares for shares in shown["leaders_time"].values()] == [True, False]
+    assert [sum(shares.values()) for shares in shown["leaders_time"].values()] == pytest.approx([1, 1])
     fast, slow = read_lines(raw, Run)
+    # Adding can take too little time to be measured, and then has no share in the report.
+    assert "adding gradients" in fast.leader_s and "adding gradients" not in slow.leader_s
     assert fast.metrics["learners"][1] > 1 and slow.metrics["learners"] == [1, 1]
 
 
