@@ -71,7 +71,7 @@ def gepo_explore(
     probability = logp.detach().sum(1).exp()
     odds = probability / (1 - probability).clamp(min=MIN_DOUBT)  # This is the derivative of -log(1 - P) by log P.
     unlikelihood = token_mean(batch, (explore * shortfall * odds)[:, None] * logp)
-    metrics |= {"explored_fraction": completion_share(batch, shortfall > 0)}
+    metrics |= {"explored_fraction": completion_share(batch, explore * shortfall > 0)}
     return _token_loss(batch, logp, coefficient) + unlikelihood, metrics
 
 

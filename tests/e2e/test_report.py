@@ -15,6 +15,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import p2prl
 from p2prl import recipe as recipes
+from p2prl.node.storage.stored_versions import read_versions
 from tests import tiny_model
 from tests.e2e.test_python_api import LOCAL
 
@@ -213,8 +214,16 @@ def test_a_ranking_is_left_to_learn_and_the_advised_measure_gives_a_verdict():
 def test_exploring_is_turned_off_where_wrong_labels_make_it_cost_accuracy():
     task = {"train": rows(*["w4"] * 4, "w5"), "rewards": accuracy, "model": markov_model({START: {4: 4, 5: 1}})}
     settings = QUICK | {"learner.learning_rate": 0.02, "learner.groups_per_step": 8, "eval.prompts": 0}
-    node = train_to(60, make(settings | {"learner.last_version": 60}, **task))
-    finding = next(each for each in node.report().findings if each.code == "exploring_costs")
-    command(finding.command)
-    rewards = [row["reward"] for row in train_to(120).metrics() if "reward" in row]
-    assert fmean(rewards[90:120]) > fmean(rewards[30:60]) + 0.04
+    with p2prl.start(make(settings, **task), home="home", config=LOCAL, trust_code=True) as node:
+        # The advice waits while the reward may be rising, and noise makes a flat reward seem to rise at some steps.
+        for step in range(60, 120, 3):
+            node.wait_for_version(step)
+            if advice := [each.command for each in node.report().findings if each.code == "exploring_costs"]:
+                break
+    assert advice
+    end = node.metrics()[-1]["step"]
+    command(*advice)
+    rewards = [row["reward"] for row in train_to(end + 60).metrics() if "reward" in row]
+    assert not any(each.metrics.get("explored_fraction") for each in read_versions(node.home).chain[-26:])
+    # The worker repeats its rows about every 13 steps, so both windows have about the same share of wrong labels.
+    assert fmean(rewards[end + 34 : end + 60]) > fmean(rewards[end - 52 : end]) + 0.04

@@ -37,6 +37,13 @@ def test_without_a_leaders_word_only_rewards_that_pass_or_fail_are_explored(rewa
     assert bool(solve("gepo_explore", {}, batch, logp)[1][0] > 0) == explores
 
 
+@pytest.mark.parametrize(("explore", "share"), [(2.0, 0.5), (0.0, 0.0)])
+def test_failed_groups_count_as_explored_only_while_exploring_is_on(explore, share):
+    logp = torch.full((4, 1), -0.1)
+    _, metrics = find_objective("gepo_explore")(batch_of([[0, 0], [1, 0]], logp), logp, explore=explore)
+    assert metrics["explored_fraction"] == share
+
+
 @pytest.mark.parametrize("rewards", [[0.5, 0.5], [0.2, 0.2], [0.5, 0.4], [0.03, 0]])
 def test_the_best_answer_to_a_prompt_that_pays_little_is_not_pushed_down(rewards):
     logp = torch.full((4, 1), -0.1)
