@@ -109,7 +109,7 @@ def test_58_three_helpers_share_the_steps_of_eight_nodes_and_a_cheater_is_barred
 
 
 @pytest.mark.needs("ip")
-def test_a_resting_node_moves_less_than_150_megabytes_a_day(make_node, tmp_path):
+def test_a_resting_node_moves_less_than_150_megabytes_a_day_at_two_versions_a_minute(make_node, tmp_path):
     founder, invite = found(make_node, tmp_path, {}, launcher=(sys.executable, "-c", SLOW_AND_ALONE))
     volunteers = [make_node(f"volunteer{number}").start(recipe=invite) for number in range(11)]
     for node in volunteers:
