@@ -8,9 +8,21 @@ import pytest
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.node.storage.stored_versions import read_versions
 from p2prl.recipe import find, presets
+from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_chaos import address, agree, chain_of, check_chains
+
+# Sharing saves no time where the learners compete for busy cores. So each pass waits, as if for a GPU of its own.
+OWN_DEVICE = """
+import sys, time
+
+if "p2prl.trainer.process" in sys.orig_argv:
+    import torch
+
+    backward = torch.autograd.backward
+    torch.autograd.backward = lambda *args, **options: time.sleep(0.5) or backward(*args, **options)
+"""
 
 
 def goes_on(node, after: str) -> None:
@@ -91,8 +103,11 @@ def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, w
     wait_gone(left)
 
 
-@pytest.mark.long  # it needs an idle machine, since the leader decides by measured times
-def test_a_leader_shares_steps_while_it_has_a_member(make_node, wait_gone, tmp_path) -> None:
+@pytest.mark.long
+def test_a_leader_shares_steps_while_it_has_a_member(monkeypatch, make_node, wait_gone, tmp_path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(OWN_DEVICE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.delenv(fork_server.SOCKET, raising=False)  # A forked trainer would not read that file.
     # With tiny micro-batches, training sets the pace.
     learner = {"training": "lora", "committee": 2, "micro_batch_tokens": 64, "max_in_flight": 64}
     path = write_recipe(tmp_path, {"learner": learner, "objective.name": "gepo_token"})
