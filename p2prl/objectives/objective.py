@@ -28,7 +28,7 @@ Metrics = dict[str, float]
 Loss = tuple[Tensor, Metrics]
 Options = dict[str, Any]
 Per = Literal["answer", "token"]  # "answer" means a mean over completions
-WantsNorms = bool | Callable[[Options], bool]
+Declared = bool | Callable[[Options], bool]  # a property of an objective, which may depend on its options
 LogWeights = Callable[[Batch, Tensor, Options], Tensor]
 
 
@@ -39,18 +39,18 @@ class Objective:
         self,
         function: Callable[..., Loss],
         per: Per = "answer",
-        score_norms: WantsNorms = False,
+        score_norms: Declared = False,
         log_weights: LogWeights = lambda batch, logp, _: log_ratio(batch, logp),
         whole_groups: bool = False,
-        ignores_equal_rewards: bool | Callable[[Options], bool] = False,
-        explores: bool = False,
+        ignores_equal_rewards: Declared = False,
+        explores: Declared = False,
     ) -> None:
         functools.update_wrapper(self, function)
         self.name = getattr(function, "__name__", type(function).__name__)
         self.per: Per = per
         self.needs_whole_groups = whole_groups
         self._ignores_equal_rewards = ignores_equal_rewards
-        self.explores = explores
+        self._explores = explores
         self._function = function
         self._score_norms = score_norms
         self._log_weights = log_weights
@@ -81,16 +81,22 @@ class Objective:
 
     @property
     def needs_score_norms(self) -> bool:
-        return self._score_norms(self.options) if callable(self._score_norms) else self._score_norms
+        return self._holds(self._score_norms)
 
     @property
     def ignores_equal_rewards(self) -> bool:
-        declared = self._ignores_equal_rewards
-        return declared(self.options) if callable(declared) else declared
+        return self._holds(self._ignores_equal_rewards)
+
+    @property
+    def explores(self) -> bool:
+        return self._holds(self._explores)
 
     def log_weights(self, batch: Batch, logp: Tensor) -> Tensor:
         """Log weights [num live completions] as the loss uses them; -inf for a completion that it drops."""
         return self._log_weights(batch, logp, self.options)
+
+    def _holds(self, declared: Declared) -> bool:
+        return declared(self.options) if callable(declared) else declared
 
     def _complete(self, options: Options) -> Options:
         """Add the defaults. Raises ConfigError for an unknown option, or a missing one."""
@@ -110,12 +116,14 @@ def objective(per: Per, **declared: Any) -> Callable[[Callable[..., Loss]], Obje
     """Make an objective of a function.
 
     `per`: what the loss is a mean over, `num_answers` or `num_tokens` of the batch.
-    `score_norms`: whether the loss uses `batch.score_norm`; a bool, or a function of the options.
+    `score_norms`: whether the loss uses `batch.score_norm`.
     `log_weights(batch, logp, options)`: see `Objective.log_weights`; without it, the importance ratios.
     `whole_groups`: whether the loss must get all completions of a group in one call.
     `ignores_equal_rewards`: whether a group with equal rewards has no gradient, so that screening may replace it and
-    its backward pass can be skipped; a bool, or a function of the options.
+    its backward pass can be skipped.
     `explores`: whether short groups that have failed are an exception to that; see `learning_signal.py`.
+
+    `score_norms`, `ignores_equal_rewards` and `explores` are each a bool, or a function of the options.
     """
     return lambda function: Objective(function, per, **declared)
 

@@ -47,7 +47,9 @@ def gepo_token(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: flo
     return _token_loss(batch, logp, coefficient), metrics
 
 
-@objective(per="token", whole_groups=True, ignores_equal_rewards=True, explores=True)
+@objective(
+    per="token", whole_groups=True, ignores_equal_rewards=True, explores=lambda options: bool(options["explore"])
+)
 def gepo_explore(
     batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: float = 0.35, explore: float = 2.0
 ) -> Loss:

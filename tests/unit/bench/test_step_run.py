@@ -1,5 +1,7 @@
 """Check that the benchmark times a learner's real step, and that the naive step has the same gradient."""
 
+from unittest.mock import patch
+
 import msgspec
 import pytest
 import torch
@@ -38,6 +40,13 @@ def test_the_naive_step_is_the_same_step(policy) -> None:
     assert any(value.any() for value in naive.gradient)
     for mine, theirs in zip(naive.gradient, batched.gradient, strict=True):
         torch.testing.assert_close(mine, theirs, rtol=1e-3, atol=1e-4)
+
+
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_only_the_naive_variant_times_the_naive_step(policy, variant) -> None:
+    with patch.object(step_run, "naive_part", wraps=step_run.naive_part) as naive_part:
+        step_run.timed(policy, step_run.draw(policy, TINY), variant, find("addition")[0])
+    assert naive_part.called == (variant == "naive")
 
 
 @pytest.mark.slow

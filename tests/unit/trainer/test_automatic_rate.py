@@ -118,14 +118,24 @@ def test_every_objective_has_a_signal_only_where_rewards_differ(policy, name):
     assert signal_of(collate(with_rewards(step, lambda _: 1.0), 16).batch, recipe) == 0
 
 
-@pytest.mark.parametrize(("name", "factor"), [("gepo_explore", 2.5), ("gepo_token", 1.0)])
-def test_the_signal_of_a_step_that_explores_grows_with_its_mean_reward(policy, name, factor):
+@pytest.mark.parametrize(
+    ("name", "options", "factor"),
+    [("gepo_explore", {}, 2.5), ("gepo_explore", {"explore": 0}, 1.0), ("gepo_token", {}, 1.0)],
+)
+def test_the_signal_of_a_step_that_explores_grows_with_its_mean_reward(policy, name, options, factor):
+    recipe = automatic({"name": name, "options": options})
     step = make_step(policy, 8, 0)
     held_back, exploring = (
-        signal_of(collate(msgspec.structs.replace(step, mean_reward=mean), 16).batch, automatic({"name": name}))
-        for mean in (0.0, 0.75)
+        signal_of(collate(msgspec.structs.replace(step, mean_reward=mean), 16).batch, recipe) for mean in (0.0, 0.75)
     )
     assert exploring == pytest.approx(factor * held_back) and held_back > 0
+
+
+@pytest.mark.parametrize(("explore", "gets_a_pass"), [(2.0, True), (0, False)])
+def test_failed_groups_get_a_pass_only_while_exploring_is_on(policy, explore, gets_a_pass):
+    failed = replace(with_rewards(make_step(policy, 4, 0), lambda _: 0.0), mean_reward=0.5)
+    recipe = automatic({"name": "gepo_explore", "options": {"explore": explore}})
+    assert compute_gradient(policy, collate(failed, 16), recipe).is_idle != gets_a_pass
 
 
 def test_steps_that_only_explore_or_have_no_gradient_keep_the_rate(policy):
