@@ -23,6 +23,7 @@ from p2prl.objectives.objective import (
     objective,
     require_one_of,
     require_positive,
+    require_weight,
     within_completion,
 )
 from p2prl.objectives.vcpo import min_variance_advantage
@@ -140,7 +141,7 @@ def gepo(
     was mostly wrong, E_g is low, and 1 + clip would end the right completion's gradient long before that completion is
     likely.
     """
-    require_positive(kl=kl or None)
+    require_weight("kl", kl or 0)
     log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)
     weight = log_weights.exp()
     bounded = torch.minimum(torch.maximum(weight, low), high)
@@ -185,7 +186,8 @@ def gepo_vcpo(
     With `min_spread`, R_i - b_g is divided by the standard deviation of the group's rewards, as in GRPO, but by no less than
     `min_spread`. At 0.35, the spread of one wrong completion in 8, small differences are not blown up to a whole advantage.
     """
-    require_positive(kl=kl or None, min_spread=min_spread)
+    require_weight("kl", kl or 0)
+    require_positive(min_spread=min_spread)
     require_one_of(("mean", "min_variance"), baseline=baseline)
     require_one_of(("live", "all"), baseline_over=baseline_over)
     log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)

@@ -16,7 +16,7 @@ import inspect
 import math
 from annotationlib import Format
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Literal, SupportsFloat
 
 import torch
 from torch import Tensor
@@ -140,6 +140,12 @@ def require_positive(**options: float | None) -> None:
     for name, value in options.items():
         if value is not None and not (math.isfinite(value) and value > 0):
             raise ConfigError(f"{name} is {value}; it must be a number above 0")
+
+
+def require_weight(name: str, value: object) -> None:
+    """Raise ConfigError unless the weight of a term of the loss is a finite number from 0 on."""
+    if not (isinstance(value, SupportsFloat) and 0 <= float(value) < math.inf):
+        raise ConfigError(f"{name} is {value!r}; it must be a number above 0, or 0 to turn its term off")
 
 
 def require_one_of(choices: tuple[str, ...], **options: str) -> None:

@@ -20,6 +20,7 @@ from p2prl.objectives.objective import (
     completion_share,
     objective,
     require_positive,
+    require_weight,
     token_mean,
     within_completion,
 )
@@ -65,7 +66,7 @@ def gepo_explore(
     Short groups also get equal weights v, since GEPO's would let a likely answer gain on a better one. From twice their
     length on, this is exactly `gepo_token`.
     """
-    require_positive(explore=explore or None)
+    require_weight("explore", explore)
     length = _group_mean(batch, batch.length * batch.live)
     weighting = (length / SHORT_TOKENS - 1).clamp(0, 1)
     coefficient, metrics = coefficients(batch, logp.detach(), beta, min_spread, weighting)

@@ -188,7 +188,7 @@ def signal_of(batch: Batch, recipe: Recipe) -> float:
     """Return how hard the rewards pull at a batch's tokens, for an automatic rate. This needs no model, so no helper can lie.
 
     The summed loss is taken on-policy, and without the penalties and the exploring, which don't follow the advantages.
-    Exploring counts by the mean reward instead, which is 0 in a step that does not explore.
+    Exploring counts by the mean reward instead, which is 0 in a step where the leader forbids it.
     """
     section = recipe.objective
     if not recipe.learner.has_automatic_rate or not batch.live.any():

@@ -35,13 +35,18 @@ def _relative(run: RunFacts) -> Iterator[Finding]:
         off.append("the recovery from collapses")
     if recipe.learner.founder and recipe.eval.prompts:
         off.append("the learners' check for collapses")
-    if EXPLORED in steps[-1].metrics and run.training_doubt(TOTAL):
+    if EXPLORED in steps[-1].metrics and not _has_exploring_off(run) and run.training_doubt(TOTAL):
         off.append("exploring")
     message = f"{doubt}. Training goes on, but without {', '.join(off[:-1])}{' and ' * (len(off) > 1)}{off[-1]}"
     if recipe.eval.prompts:
         message += ". The version with the highest score is still kept, but may not be the best one"
     code = "reward_relative" if doubt.comparing else "reward_may_be_relative"
     yield finding(code, min(seen, default=steps[0].number), message, *remedy(recipe, run.levels, doubt))
+
+
+def _has_exploring_off(run: RunFacts) -> bool:
+    """The steps don't tell, since those that 0.9.0 made count completions as explored even then."""
+    return run.recipe.objective.options.get("explore") == 0
 
 
 def _mixed_share(step: Step) -> float:
@@ -52,7 +57,7 @@ def _costly_exploring(run: RunFacts) -> Iterator[Finding]:
     """Without exploring, a model that has stopped improving becomes sure of its answers, and few groups stay mixed."""
     steps = [step for step in run.steps if step.number > run.last_step - TREND_STEPS]
     later = steps[len(steps) // 2 :]
-    if len(steps) < MIN_STEPS or (explored := mean(later, EXPLORED)) < MIN_EXPLORED:
+    if len(steps) < MIN_STEPS or _has_exploring_off(run) or (explored := mean(later, EXPLORED)) < MIN_EXPLORED:
         return
     mixed = fmean(map(_mixed_share, later))
     gains = (training_change(run.steps, since) for since in (steps[0].number - 1, run.last_step // 2))

@@ -17,6 +17,7 @@ from p2prl.evaluation.diagnosis.facts import FactReader, Recovery, RunFacts, Ste
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.node.report import _with_verdict
+from p2prl.recipe.sections import ObjectiveSection
 from p2prl.runtime.database import MEMORY, Database
 from p2prl.step_records import DEMONSTRATIONS, RewardLevels
 from p2prl.telemetry.report import Report
@@ -248,6 +249,8 @@ def test_exploring_is_blamed_only_if_it_keeps_a_model_unsure_without_a_gain(gain
     metrics = {"explored_fraction": 0.06, "equal_reward_groups": equal_groups}
     phases = [(1, {"reward": 0.6 + gain * step + 0.05 * (-1) ** step, **metrics}) for step in range(120)]
     assert ("exploring_costs" in found(RunFacts(RECIPE, steps(*phases)))) == is_named
+    turned_off = RECIPE.model_copy(update={"objective": ObjectiveSection(name="gepo_explore", options={"explore": 0})})
+    assert "exploring_costs" not in found(RunFacts(turned_off, steps(*phases)))
 
 
 FAILING = {"equal_reward_groups": 7, "reward": 0.02}
