@@ -111,8 +111,8 @@ def race(
     """Train RECIPE with a founder's node alone, and with friends. It needs a quiet core.
 
     The machines take turns on that core, with all their processes, and a turn that a machine doesn't use is lost. Only a
-    machine's own turns count as its time. Friends don't agree to the reward code. Versions are evaluated after the race.
-    Without a target, the swarm gets a third of the lone machine's time.
+    machine's own turns count as its time. Friends don't agree to the reward code. The versions that the founder still has
+    are evaluated after the race. Without a target, the swarm gets a third of the lone machine's time.
     """
     chosen = recipes.find(recipe, (report.home.recipes,))[0]
     if not finished:
@@ -162,12 +162,21 @@ def _lap(report: Report, recipe: str, machines: int, settings: LapSettings) -> L
                 lap = _follow(report, founder.home, machines, settings)
             shown = founder.status().training.speed_up
             trained = {name: node.status().given.trained for name, node in nodes.items()}
-        last = len(lap.version_s) - 1
         held_out = []
-        for index in sorted({last * number // settings.num_points for number in range(settings.num_points + 1)}):
-            score = founder.evaluate(index + 1, samples=settings.num_samples, limit=settings.num_prompts)
-            held_out.append(Point(index + 1, lap.version_s[index], round(score.reward, 4)))
+        for step in steps_to_evaluate(
+            read_versions(founder.home).steps_here(), len(lap.version_s), settings.num_points
+        ):
+            score = founder.evaluate(step, samples=settings.num_samples, limit=settings.num_prompts)
+            held_out.append(Point(step, lap.version_s[step - 1], round(score.reward, 4)))
     return msgspec.structs.replace(lap, held_out=held_out, trained=trained, shown_speed_up=shown)
+
+
+def steps_to_evaluate(kept: Sequence[int], last_step: int, num_points: int) -> list[int]:
+    """Return the first step and `num_points` more, spread over those of a lap whose weights the node has not deleted."""
+    steps = sorted(step for step in kept if 1 <= step <= last_step)
+    if not steps:
+        return []
+    return sorted({steps[(len(steps) - 1) * number // num_points] for number in range(num_points + 1)})
 
 
 def _follow(report: Report, home: Home, machines: int, settings: LapSettings) -> Lap:

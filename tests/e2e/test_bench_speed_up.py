@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.harness.report import add_line, read_lines
-from benchmarks.learning.race import Lap, Race, race
+from benchmarks.learning.race import Lap, Race, race, steps_to_evaluate
 from benchmarks.learning.speed_up import Arm, speed_up, summary, time_to
 from benchmarks.learning.speed_up_run import Point, Run, Schedule
 from benchmarks.recipes import plain_recipe
@@ -123,8 +123,18 @@ def test_each_real_friend_contributes_to_a_race(tmp_path):
     words = [shared, "--minutes", 2, "--points", 1, "--raw", tmp_path / "races.jsonl", "--home", tmp_path / "home"]
     (result,) = run(race, *words, "--rival", "addition", "--plot", tmp_path / "plot.png")["races"]
     assert max(result["alone"]["metrics"]["batch"]) == 32 < max(result["together"]["metrics"]["batch"])
+    assert len(result["alone"]["held_out"]) == len(result["together"]["held_out"]) == 2
     assert all(result["together"]["trained"][f"friend{number}"] for number in (1, 2, 3))
     assert result["together"]["groups_per_minute"] > 0 and result["alone"]["num_learners"] == 1
+
+
+@pytest.mark.parametrize(
+    ("kept", "steps"),
+    [(range(332), [1, 165, 329]), ([0, *range(175, 333)], [175, 252, 329]), ([0, 330], [])],
+    ids=["all", "the newest", "only later ones"],
+)
+def test_a_race_evaluates_only_versions_that_the_founder_still_has(kept, steps):
+    assert steps_to_evaluate(kept, last_step=329, num_points=2) == steps
 
 
 def test_a_race_times_a_reward_by_the_version_that_earned_it(tmp_path):
