@@ -87,7 +87,7 @@ class Race(msgspec.Struct, frozen=True):
 )
 @click.option("--rival", help="Another recipe for the lone machine, such as one with its best batch and rate.")
 @click.option("--prompts", default=24, show_default=True, type=click.IntRange(1), help="Held-out prompts to evaluate.")
-@click.option("--points", default=4, show_default=True, type=click.IntRange(1), help="Evaluations of each side.")
+@click.option("--points", default=4, show_default=True, type=click.IntRange(1), help="Evaluations after the first.")
 @click.option("--samples", default=2, show_default=True, type=click.IntRange(1), help="For each held-out prompt.")
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="The race is added to this file.")
 @click.option("--finished", is_flag=True, help="Only show the races that the file has.")
@@ -172,7 +172,7 @@ def _lap(report: Report, recipe: str, machines: int, settings: LapSettings) -> L
 
 
 def steps_to_evaluate(kept: Sequence[int], last_step: int, num_points: int) -> list[int]:
-    """Return the first step and `num_points` more, spread over those of a lap whose weights the node has not deleted."""
+    """Return the oldest step of a lap whose weights the node has kept, and `num_points` more, spread over the later ones."""
     steps = sorted(step for step in kept if 1 <= step <= last_step)
     if not steps:
         return []
@@ -242,6 +242,8 @@ def _lap_text(lap: Lap) -> str:
         f"a held-out reward of {last.reward:.3f} after {last.time_s / 60:.1f} minutes and {last.step} versions"
         for last in lap.held_out[-1:]
     ]
+    if lap.held_out and lap.held_out[0].step > 1:
+        parts.append(f"the curve starts at version {lap.held_out[0].step}, the oldest that the node had kept")
     if lap.groups_per_minute:
         parts.append(
             f"{lap.groups_per_minute:.0f} groups a minute, with {lap.num_learners:.1f} learners a step and at a "

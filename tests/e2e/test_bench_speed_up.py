@@ -150,3 +150,4 @@ def test_a_race_times_a_reward_by_the_version_that_earned_it(tmp_path):
         {"target": 0.9, "alone_s": None, "together_s": None},
         {"target": 0.1, "alone_s": 0, "together_s": 0},
     ]
+    assert "the curve starts at version 4" in CliRunner().invoke(race, list(map(str, words))).output
