@@ -11,7 +11,7 @@ from p2prl.errors import BatchError, ConfigError
 from p2prl.learning_signal import EqualRewards
 from p2prl.objectives.batch import Batch, segment_log_ratio
 from p2prl.objectives.objective import Objective
-from p2prl.objectives.registry import find_objective
+from p2prl.objectives.registry import BUILT_IN, find_objective
 from p2prl.recipe import Recipe
 from p2prl.trainer.logprobs import interpolate_prox
 
@@ -51,6 +51,10 @@ def check_objective(recipe: Recipe) -> None:
             "m2po ranks all tokens of a step by their proximal policy, and 'a3po' gives that one micro-batch at a time; "
             "set objective.prox = 'recompute'"
         )
+    defaults = BUILT_IN[objective.name].options if objective.name in BUILT_IN else {}
+    for name, value in objective.options.items():
+        if isinstance(defaults.get(name), bool) and isinstance(value, str):  # Even "False" would count as true.
+            raise ConfigError(f"objective {objective.name}: {name} is the text {value!r}; write true or false")
     try:
         for loss in _trial(objective, prox):
             if not loss.isfinite():
@@ -59,9 +63,10 @@ def check_objective(recipe: Recipe) -> None:
         raise ConfigError(f"{error}; set objective.prox = 'recompute' in the recipe") from error
     except ConfigError as error:
         raise ConfigError(f"objective {objective.name}: {error}") from None
-    except (TypeError, ValueError, ArithmeticError) as error:
+    except (TypeError, ValueError, ArithmeticError, RuntimeError) as error:
         raise ConfigError(
-            f"the objective {objective.name} can't use the options {objective.options}: {error}"
+            f"the objective {objective.name} can't use the options {recipe.objective.options or objective.options}: "
+            f"{error}. Correct them, or leave them out to get the defaults"
         ) from error
 
 

@@ -240,6 +240,14 @@ def test_a_falling_reward_is_a_collapse_only_if_it_may_be_absolute(levels, codes
     assert ("p2prl answers` first" in findings[codes[0]].fix) == (levels == RewardLevels())
 
 
+@pytest.mark.parametrize("explore", [0, 2])
+def test_a_relative_reward_costs_the_exploring_only_of_a_recipe_that_explores(explore):
+    recipe = CODED.model_copy(update={"objective": ObjectiveSection(name="gepo_explore", options={"explore": explore})})
+    stated = RewardLevels(comparing=frozenset({"right"})).in_metrics(CODED.reward.functions)
+    run = RunFacts(recipe, steps((30, {"explored_fraction": 0.0, "varying_functions": 3, **stated})))
+    assert ("exploring" in found(run)["reward_relative"].message) == bool(explore)
+
+
 @pytest.mark.parametrize(
     ("gain", "equal_groups", "is_named"),
     [(0.0, 4, True), (0.002, 4, False), (0.0, 6, False)],

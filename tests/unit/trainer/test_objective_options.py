@@ -74,6 +74,11 @@ def test_the_maximum_length_is_that_of_sampling(recipe) -> None:
         ({"name": "gepo_explore", "options": {"explore": "off"}}, "explore is 'off'; .* 0 to turn its term off"),
         ({"name": "gepo_explore", "options": {"explore": -1}}, "explore is -1; .* 0 to turn its term off"),
         ({"name": "gepo", "options": {"kl": -1}}, "kl is -1; .* 0 to turn its term off"),
+        (
+            {"name": "gepo_token", "options": {"min_spread": "none"}},
+            "options {'min_spread': 'none'}: .* leave them out",
+        ),
+        ({"name": "vcpo", "options": {"length_norm": "False"}}, "length_norm is the text 'False'; write true or false"),
         ({"name": "a3po", "options": {"cap_mode": "clap"}}, "did you mean 'clamp'"),
         ({"name": "a3po", "options": {"dual_clip": 0.5}}, "dual_clip"),
         ({"name": "decoupled_ppo"}, "objective.prox = 'recompute'"),
@@ -84,3 +89,17 @@ def test_the_maximum_length_is_that_of_sampling(recipe) -> None:
 def test_an_unusable_section_is_refused(recipe, section: dict, says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         check_objective(with_objective(recipe, **section))
+
+
+@pytest.mark.parametrize("name", sorted(BUILT_IN))
+def test_each_option_refuses_a_wrong_word_by_its_name(recipe, name: str) -> None:
+    def refusal(option, value):
+        try:
+            check_objective(with_objective(recipe, name=name, prox="recompute", options={option: value}))
+        except ConfigError as error:
+            return str(error)
+
+    for option in BUILT_IN[name].options:
+        assert option in refusal(option, "off")
+        for value in ("none", -1, 1e308):  # Some options take these.
+            assert option in (refusal(option, value) or option)
