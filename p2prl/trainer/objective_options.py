@@ -52,8 +52,8 @@ def check_objective(recipe: Recipe) -> None:
             "set objective.prox = 'recompute'"
         )
     defaults = BUILT_IN[objective.name].options if objective.name in BUILT_IN else {}
-    for name, value in objective.options.items():
-        if isinstance(defaults.get(name), bool) and isinstance(value, str):  # Even "False" would count as true.
+    for name, value in objective.options.items():  # Any text, even "False", would count as true.
+        if isinstance(defaults.get(name), bool) and isinstance(value, str) and value.lower() != "true":
             raise ConfigError(f"objective {objective.name}: {name} is the text {value!r}; write true or false")
     try:
         for loss in _trial(objective, prox):

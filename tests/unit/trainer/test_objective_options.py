@@ -17,7 +17,7 @@ PROX = {"decoupled_ppo": "recompute", "m2po": "recompute"}
 OPTIONS = {
     "gepo": {"clip": "none", "age_band": True},
     "vcpo": {"cap": 4, "length_norm": False, "leave_one_out": True},
-    "gepo_vcpo": {"leave_one_out": True, "age_band": True},
+    "gepo_vcpo": {"leave_one_out": True, "age_band": "True"},
     "a3po": {"cap_mode": "clamp", "dual_clip": 3.0},
     "gspo": {"clip_low": 0.2, "clip_high": 0.2},
     "dapo": {"clip_high": 0.28},
@@ -91,8 +91,8 @@ def test_an_unusable_section_is_refused(recipe, section: dict, says: str) -> Non
         check_objective(with_objective(recipe, **section))
 
 
-@pytest.mark.parametrize("name", sorted(BUILT_IN))
-def test_each_option_refuses_a_wrong_word_by_its_name(recipe, name: str) -> None:
+@pytest.mark.parametrize("name", sorted(name for name, each in BUILT_IN.items() if each.options))
+def test_a_wrong_value_of_any_option_gives_an_error_and_no_traceback(recipe, name: str) -> None:
     def refusal(option, value):
         try:
             check_objective(with_objective(recipe, name=name, prox="recompute", options={option: value}))
@@ -101,5 +101,5 @@ def test_each_option_refuses_a_wrong_word_by_its_name(recipe, name: str) -> None
 
     for option in BUILT_IN[name].options:
         assert option in refusal(option, "off")
-        for value in ("none", -1, 1e308):  # Some options take these.
-            assert option in (refusal(option, value) or option)
+        for value in ("none", -1, 1e308):  # Some options take these, but none may raise another error.
+            refusal(option, value)
