@@ -70,9 +70,10 @@ CASES = {
 }  # fmt: skip
 
 
-def write(name, folder):
-    family, tokens, placeholder, processor, image_processor = CASES[name]
-    families.write(family, folder, CHAT.replace("PLACEHOLDER", placeholder))
+def write(name, folder, family=None):
+    """`family` replaces the case's own, for a model of another size."""
+    usual, tokens, placeholder, processor, image_processor = CASES[name]
+    families.write(family or usual, folder, CHAT.replace("PLACEHOLDER", placeholder))
     named = dict(zip(("image_token", "boi_token", "eoi_token"), tokens, strict=False)) if name == "gemma3" else {}
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     tokenizer.add_tokens(list(tokens), special_tokens=True)

@@ -24,7 +24,7 @@ REQUESTS = {
 }
 # This home was credited with the batch of four groups that its warm start lists, and that taught nothing.
 CREDIT_WITHOUT_WARM_START = {"0.9.0": {"groups": 28, "versions": 7, "completions": 112}}
-UP_TO_DATE = {"0.9.0"}
+UP_TO_DATE = {"0.9.0", "0.10.0"}
 FORGET_LAST_SCORE = {"0.3.0", "0.4.0", "0.5.0"}  # They showed their newest version's score, but never stored it.
 
 

@@ -31,7 +31,7 @@ from p2prl.runtime.paths import Home
 from tests import hub_server, plugins
 from tests.architecture.test_readme import check, check_settings
 from tests.releases.programs import FOLDER, frozen
-from tests.releases.shell import FILES, SETTINGS, VERSION, Shell, write_inputs, write_model
+from tests.releases.shell import FILES, SETTINGS, VERSION, Shell, write_inputs, write_model, write_seeing_model
 from tests.unit.environments.test_openenv import server as server
 from tests.unit.models.test_hub import hub as hub
 
@@ -52,7 +52,7 @@ def matching(pattern):
     return [each for each in COMMANDS if re.search(pattern, each) and not re.search("|".join(NOT_RUN), each)]
 
 
-NEW_RECIPES = matching(r"^recipe new (?!.*(my-rl:|http:|--from (slow|sums)))")
+NEW_RECIPES = matching(r"^recipe new (?!.*(my-rl:|http:|column:sql|--data shapes|--from (slow|sums)))")
 WITH_OPENENV = matching(r"^recipe new .*http:")
 DATA_WRITERS = matching(r"\.py .*> ")
 PLANS = matching(r"^plan \w")
@@ -107,7 +107,7 @@ def current_recipe(sh):
 
 
 def write_questions():
-    """Give the training rows the column that the manual's agent takes."""
+    """Give the training rows the column `question` in place of `prompt`."""
     Path("train.jsonl").write_text(Path("train.jsonl").read_text().replace('"prompt"', '"question"'))
 
 
@@ -231,6 +231,7 @@ def test_a_new_recipe_has_what_was_asked_for(sh, command):
 
 @pytest.mark.long
 def test_planning_and_trying_a_recipe(sh):
+    sh(matching(r"^recipe new full")[0])
     for command in PLANS:
         assert "0.1M parameters" in sh(command)
     Path("rewards.py").write_text(FILES["rewards-1.py"])
@@ -268,16 +269,48 @@ def test_scoring_and_steering_an_own_task(sh):
     sh("recipe continue mine.toml --set learner.last_version=500")
     assert current_recipe(sh).learner.last_version == 500
     assert sh.train("run", VERSION + 1).end() == 0
-    sh("recipe continue mine.toml --best --set learner.learning_rate=3e-4")
-    assert current_recipe(sh).learner.learning_rate == 3e-4
+    sh("recipe continue mine.toml --best --set learner.learning_rate=5e-5")
+    assert current_recipe(sh).learner.learning_rate == 5e-5
 
 
 @pytest.mark.long
-def test_a_teacher_writes_demonstrations_and_a_run_returns_to_its_warm_start(sh):
-    sh(matching(r"^recipe new sums .*--demonstrations")[0])
-    assert sh.train("run sums.toml --trust-code").end() == 0
-    sh("recipe continue sums.toml --version 1 --set learner.learning_rate=3e-4")
-    assert current_recipe(sh).start.step == 1
+def test_a_warm_start_is_judged_and_built_on(sh):
+    Path("train.jsonl").write_text(Path("train.jsonl").read_text().replace('"answer"', '"sql"'))
+    write_questions()
+    Path("rewards.py").write_text(FILES["demonstrations-1.py"])
+    sh(
+        "recipe new sql --model hf:HuggingFaceTB/SmolLM2-135M-Instruct --data train.jsonl --reward rewards.py "
+        "--demonstrations column:sql --epochs 1"
+    )
+    sh("recipe try sql.toml --trust-code --write")
+    assert sh.train("run sql.toml --trust-code").end() == 0
+    assert current_recipe(sh).warm_start_step == 1
+    assert "difference" in sh.json("eval sql.toml --against 1 --greedy")
+    sh("export my-model")
+    assert exported_step("my-model") >= 1
+
+
+@pytest.mark.long
+def test_a_model_learns_from_pictures(sh, hub):
+    shutil.rmtree(hub.folder)
+    write_seeing_model(hub.folder)
+    sh.bash(".venv/bin/python configs/examples/shapes.py shapes")
+    sh(
+        "recipe new shapes --model hf:HuggingFaceTB/SmolVLM-256M-Instruct --data shapes "
+        "--set sampling.max_new_tokens=2 --set learner.last_version=30"
+    )
+    sh("env show shapes.toml --images seen")
+    sh.values["NAME"] = next(Path("seen").glob("*.png")).stem
+    assert sh.train("run shapes.toml").end() == 0
+    assert sh.json("eval shapes.toml --against base --greedy")["num_prompts"] == 60
+    assert re.search(r"\d", sh("chat --image seen/NAME.png", typed="How many?\n"))
+
+
+@pytest.mark.long
+def test_a_teacher_writes_demonstrations(sh):
+    sh(
+        f"recipe new sums --model hf:{hub_server.NAME} --data train.jsonl --reward rewards.py --demonstrations solved.jsonl"
+    )
     sh("recipe new teacher --from sums.toml --model hf:HuggingFaceTB/SmolLM2-1.7B-Instruct --demonstrations ''")
     Path("solved.jsonl").unlink()
     sh("generate teacher.toml --trust-code --count 200 --demonstrations-out solved.jsonl")
@@ -320,7 +353,7 @@ def test_looking_after_a_node(sh):
         ("limits --hours 'mon-fri 22:00-07:00, sat-sun'", "sat-sun"),
         ("limits --idle 10m", "10m"),
         ("limits --share 50%", "50"),
-        ("limits --daily-traffic 2GB", "GB"),
+        ("limits --daily-traffic 20GB", "GB"),
     ):
         assert shown not in sh("limits")
         sh(command)

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from blake3 import blake3
+from PIL import Image
 from safetensors import deserialize
 
 from p2prl.api.client import Daemon
@@ -33,6 +34,7 @@ FULL = "--set learner.training=full --set learner.learning_rate=1e-3"
 LORA = "--set learner.training=lora --set learner.learning_rate=3e-3"
 DIGIT = "--set sampling.max_new_tokens=1"
 CODE = "--env train.jsonl --reward rewards.py --set sampling.max_new_tokens=4"
+IMAGES = "--model folder:seeing --env pictures.jsonl --reward rewards.py --set sampling.max_new_tokens=4"
 PUBLIC = "swarm create task.toml --name open --days 3650"
 CONTINUE = "recipe continue --set learner.learning_rate=2e-3"
 HOMES = {
@@ -54,6 +56,7 @@ HOMES = {
     ],
     "0.9.0": [f"{NEW} {LORA} {CODE} --demonstrations solved.jsonl", "run task.toml --trust-code", CONTINUE, "run"],
     "0.9.0-addition": ["run addition"],
+    "0.10.0": [f"{NEW} {LORA} {IMAGES}", "run task.toml --trust-code", CONTINUE, "run"],
 }
 NUM_VERSIONS = 3  # that each `run` trains at least
 READINGS = {
@@ -82,12 +85,18 @@ TOOLS = '''def double(number: int) -> int:
 
 
 def write_inputs() -> None:
-    from tests.releases.shell import write_model
+    from tests.releases.shell import write_model, write_seeing_model
 
     write_model(Path("model"), hidden_size=32, intermediate_size=32, num_hidden_layers=1, head_dim=16)
     rows = [{"prompt": f"Last of {number}?", "answer": str(number % 10)} for number in range(80)]
     write_rows("train.jsonl", rows)
     write_rows("solved.jsonl", [row | {"completion": row["answer"]} for row in rows[:8]])
+    write_seeing_model(Path("seeing"), hidden_size=32, intermediate_size=32, num_hidden_layers=1, head_dim=16)
+    Path("pictures").mkdir()
+    for number in range(40):
+        Image.new("RGB", (32, 16), (6 * number, 0, 0)).save(f"pictures/{number}.png")
+    shown = [{"prompt": "Red?", "image": f"pictures/{number}.png", "author": f"no. {number}"} for number in range(40)]
+    write_rows("pictures.jsonl", [row | {"answer": str(number % 10)} for number, row in enumerate(shown)])
     Path("rewards.py").write_text(REWARDS)
     Path("tools.py").write_text(TOOLS)
 

@@ -24,6 +24,9 @@ DATA = {
     ],
     "lists": [row | {"completion": json.dumps([row["answer"], "seven"])} for row in ROWS[:12]],
 }
+WORD = """def no_word(completions, **columns):
+    return [float("contact" != each) for each in completions]  # This string is also a column's name.
+"""
 SCRIPT = """import json
 
 import p2prl
@@ -51,12 +54,8 @@ SCRIPTS = {
     "nested": 'model="./model", train=rows("nested")',
     "fold.0": 'model="./model", train=rows("train")[10:], test=rows("train")[:10]',
     "fold.1": 'model="./model", train=rows("train")[:-10], test=rows("train")[-10:]',
-    "open": 'model="./model", train=rows("train"), settings={"invite_only": False}',
-    "windows": 'model="./model", train="windows.csv"',
-}
-UPGRADED = {  # These scripts have followed the changelog since.
-    "open": 'model="./model", train=rows("train")',
     "windows": 'model="./model", train="windows.csv", params={"encoding": "cp1252"}',
+    "pictures": 'model="./seeing", train=rows("pictures"), rewards=[high_digits]',
 }
 COMMANDS = {
     "new-plain": "--set learner.last_version=5",
@@ -68,18 +67,14 @@ COMMANDS = {
     "new-labelled": "--model folder:model --data train.jsonl --demonstrations labelled.jsonl",
     "new-lists": "--model folder:model --data train.jsonl --demonstrations lists.jsonl",
     "new-file": "--model folder:model --data train.jsonl --reward ./r.py",
+    "new-pictures": "--model folder:seeing --data pictures.jsonl",
+    "new-word": "--model folder:model --data mails.jsonl --reward word.py",
 }
 
 
 def recipe_file(case: str) -> Path:
     """Cases that differ only after a dot ask for recipes of one name."""
     return Path(case).with_suffix(".toml")
-
-
-def write_scripts(scripts: dict[str, str]) -> None:
-    for case, arguments in scripts.items():
-        text = SCRIPT.format(name=recipe_file(case).stem, rewards=REWARDS, arguments=arguments)
-        Path(f"{case}.script.py").write_text(text)
 
 
 def freeze(release: str, python: str) -> None:
@@ -89,7 +84,10 @@ def freeze(release: str, python: str) -> None:
         write_rows(f"{name}.jsonl", rows)
     lines = (f"{row['prompt']},{row['answer']},René\n" for row in ROWS)
     Path("windows.csv").write_text("prompt,answer,author\n" + "".join(lines), encoding="cp1252")
-    write_scripts(SCRIPTS)
+    Path("word.py").write_text(WORD)
+    for case, arguments in SCRIPTS.items():
+        text = SCRIPT.format(name=recipe_file(case).stem, rewards=REWARDS, arguments=arguments)
+        Path(f"{case}.script.py").write_text(text)
     programs = {name: f"{name}.script.py" for name in SCRIPTS}
     programs |= {name: f"-m p2prl --home home recipe new {name} {each} --no-try" for name, each in COMMANDS.items()}
     node = Running(Path("home"), Path("node.log"))
@@ -103,7 +101,6 @@ def freeze(release: str, python: str) -> None:
         finally:
             node.end()
         recipe_file(name).unlink()  # The home alone must know the run.
-    write_scripts(UPGRADED)
     Path("node.log").unlink()
     (FOLDER / f"requests-{release}.json").write_text(json.dumps(frozen, indent=1) + "\n")
     pack(f"requests-{release}", *map(str, sorted(Path().iterdir())))

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -17,7 +18,7 @@ from huggingface_hub import constants
 
 from p2prl.cli.main import group
 from p2prl.runtime.paths import Home
-from tests import families, hub_server
+from tests import families, hub_server, vision
 from tests.e2e.conftest import Running
 from tests.releases.programs import frozen
 
@@ -26,10 +27,10 @@ FILES = dict(frozen("files"))
 VERSION = 2
 SUBSTITUTIONS = {
     # A tiny model on a local stand-in for the Hub, and short runs.
-    r"HuggingFaceTB/SmolLM2-[\d.]+[MB]-Instruct|Qwen/Qwen3-[\d.]+B": hub_server.NAME,
+    r"HuggingFaceTB/Smol(LM2|VLM)-[\d.]+[MB]-Instruct|Qwen/Qwen3-[\d.]+B": hub_server.NAME,
     r"(--version |--go-on-from |wait_for_version\(|last_version\": )\d\d+": rf"\g<1>{VERSION}",
     r"--count 200": "--count 8",
-    r"last_version=16": f"last_version={VERSION}",
+    r"last_version=(16|30)\b": f"last_version={VERSION}",
     # Places on the reader's machine.
     r"\.venv/bin/python": sys.executable,
     r"/media/stick/": "",
@@ -40,19 +41,31 @@ SOLVED = [{"prompt": f"The last digit of {n}?", "answer": str(n % 10), "completi
 OTHER_REWARD = "def length(completions, **columns):\n    return [len(str(each)) / 100 for each in completions]\n"
 
 
-@torch.no_grad()
 def write_model(folder, **config):
     """Write a model that answers with a few random digits, so that it is quick and sometimes right."""
     family = families.Family("", "", "llama", {"max_position_embeddings": 4096, **config})
     model = families.load(family, families.write(family, folder, CHAT))
+    _prefer_digits(model, folder)
+    return folder
+
+
+def write_seeing_model(folder, **config):
+    """Write such a model with an image tower."""
+    family = replace(vision.SMOLVLM, settings={"max_position_embeddings": 4096, **config})
+    _prefer_digits(families.load(family, vision.write("idefics3", folder, family)), folder)
+    return folder
+
+
+@torch.no_grad()
+def _prefer_digits(model, folder):
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     digits = tokenizer.convert_tokens_to_ids(list("0123456789"))
-    model.model.embed_tokens.weight[:, 0] = 100
-    model.model.embed_tokens.weight[digits, 1] = 100
+    embeddings = model.get_input_embeddings().weight
+    embeddings[:, 0] = 100
+    embeddings[digits, 1] = 100
     model.lm_head.weight[digits, :2] = torch.tensor([2.0, 0.0])  # likely after any token
     model.lm_head.weight[tokenizer.eos_token_id, :2] = torch.tensor([1.9, 0.5])  # the likeliest after a digit
     model.bfloat16().save_pretrained(folder)
-    return folder
 
 
 def write_inputs():
@@ -67,7 +80,7 @@ def write_inputs():
         "rewards.py": FILES["own-task-1.py"],
         "tools.py": FILES["tools-1.py"],
         "game.py": FILES["tools-4.py"],
-        "agent.py": FILES["tools-8.py"],
+        "agent.py": FILES["agents-1.py"],
         "receipts.csv": "text,category\n" + "".join(f"Tea {number},drink\nBun {number},food\n" for number in range(30)),
         "other.py": OTHER_REWARD,
         "solved.jsonl": "".join(json.dumps(row) + "\n" for row in SOLVED),
