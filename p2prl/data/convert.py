@@ -87,10 +87,7 @@ class ConvertOptions:
 
 @dataclass
 class Converted:
-    """`examples` are the few-shot turns, and `notes` all that the user should know about the data, as sentences.
-
-    `revision` goes into the recipe, and so into its id. Nodes of 0.9.0 need 3 for the features that set it.
-    """
+    """`examples` are the few-shot turns, and `notes` all that the user should know about the data, as sentences."""
 
     template: str = ""
     answer: str = ""
@@ -104,7 +101,6 @@ class Converted:
     notes: list[str] = field(default_factory=list)
     unused_columns: tuple[str, ...] = ()
     guesses: tuple[Guess, ...] = ()
-    revision: int = 2
     decimal_comma: bool = False
 
 
@@ -311,8 +307,6 @@ class _Conversion:
         result.is_chat = any(is_chat(lookup(self._first.columns, name)) for name in fields(layout.template))
         result.columns = tuple(self._without_gaps(self._first.columns))
         result.decimal_comma = result.grader == "number" and bool(self._answers.decimal_comma)
-        if result.grader in ("f1", "json") or result.decimal_comma:
-            result.revision = 3
         shown = images.COLUMNS if self._with_images[True] else ()
         ours = ("split", *OWN_COLUMNS, CHAT, TOOLS, *self._options.code_words, *shown)
         result.unused_columns = tuple(
@@ -436,7 +430,6 @@ class _Conversion:
         columns[CHAT] = json.dumps(chat, ensure_ascii=False)
         if len(columns[CHAT]) > MAX_PROMPT_CHARACTERS:
             raise ConfigError(f"the prompt of {where} has over {MAX_PROMPT_CHARACTERS:,} characters; shorten it")
-        self._result.revision = 3
         return chat
 
     def _add_tools(self, columns: dict[str, Any], where: str) -> None:
@@ -447,7 +440,6 @@ class _Conversion:
         elif tools:
             self._guesses.add("tools", "the prompt offers the functions of column 'tools'; their calls are not run")
             self._used.add("tools")
-            self._result.revision = 3
             columns[TOOLS] = json.dumps(tools, ensure_ascii=False)
 
     def _add_example(self, messages: list[Message], columns: dict[str, Any], where: str) -> None:
@@ -501,7 +493,6 @@ class _Conversion:
 
     def _tests(self, value: Any, row: Row) -> Any:
         if source := source_of_tests(value):
-            self._result.revision = 3
             return read_assertions(source, row.columns, row.where)
         tests = from_json(value)
         if not isinstance(tests, list) or not all(isinstance(test, dict) for test in tests):

@@ -21,7 +21,6 @@ from p2prl.engines import WIDE, precision_of
 from p2prl.environments.conversation import ONE_TURN, TurnRules, split_turns, turn_lengths
 from p2prl.environments.messages import ScoringResult
 from p2prl.recipe import Recipe
-from p2prl.recipe.outdated import has_changed_prompts
 from p2prl.records import COMPLETION_BYTES, PROMPT_BYTES, TOKEN_BYTES, Completion, Group, Sampling, Verdict, Version
 from p2prl.runtime.codec import limit_of
 
@@ -38,7 +37,6 @@ REASONS: dict[str, str] = {
     "wrong_sampling": "It was sampled with different parameters than the recipe's.",
     "wrong_precision": "It was sampled in a precision that the recipe does not take.",
     "wrong_size": "It has more or fewer completions than the recipe asks for.",
-    "old_release": "Its worker samples prompts by difficulty, which has been retired. It must update p2prl.",
     "bad_clock": "The time at which it was made is not a finite number.",
     "bad_lottery": "Its prompt is not the one that the lottery gives for its worker, version and counter.",
     "bad_segments": "Its version segments do not cover its tokens, or do not begin with its first version.",
@@ -83,7 +81,6 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     turns: TurnRules = ONE_TURN
     precisions: tuple[str, ...] = (*WIDE, "int8")
     is_verifiable: bool = False  # workers sample with seeded random numbers, which learners can check in an audit
-    has_changed_prompts: bool = False  # An earlier release assigns other prompts, so that is no proof of cheating.
 
 
 class AdmissionLookups(msgspec.Struct, frozen=True):
@@ -123,7 +120,6 @@ def rules_of(
         turns=TurnRules(recipe.environment.max_turns, recipe.environment.max_given_tokens),
         precisions=recipe.sampling.precisions,
         is_verifiable=recipe.sampling.is_verifiable,
-        has_changed_prompts=has_changed_prompts(recipe),
     )
 
 
@@ -188,7 +184,7 @@ def _wrong_settings(group: Group, signer: str, rules: AdmissionRules) -> str:
     if (precision := precision_of(group.engine)) and precision not in rules.precisions:
         return "wrong_precision"
     if len(group.trajectories) != rules.group_size:
-        return "old_release" if rules.has_changed_prompts else "wrong_size"
+        return "wrong_size"
     if not math.isfinite(group.made_at):
         return "bad_clock"
     return "" if _in_vocabulary(group.prompt_ids, rules) and group.prompt_ids else "bad_tokens"
@@ -219,9 +215,8 @@ def _wrong_prompt_assignment(group: Group, rules: AdmissionRules, known: Admissi
         return "unknown_version"
     if known.wrong_receipt is not None:
         return known.wrong_receipt(group)
-    if group.prompt_index == known.lottery(group.worker, group.versions[0], group.counter):
-        return ""
-    return "old_release" if rules.has_changed_prompts else "bad_lottery"
+    assigned = known.lottery(group.worker, group.versions[0], group.counter)
+    return "" if group.prompt_index == assigned else "bad_lottery"
 
 
 def _wrong_completions(group: Group, rules: AdmissionRules) -> str:

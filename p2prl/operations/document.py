@@ -37,9 +37,9 @@ def recipe_of(document: TOMLDocument, origin: str) -> Recipe:
     return recipes.parse(tomlkit.dumps(document), origin)
 
 
-def set_needs(document: TOMLDocument, release: str = recipes.NEEDS) -> None:
+def set_needs(document: TOMLDocument) -> None:
     """Write the oldest release that can run the recipe into it. It is never lowered."""
-    document["needs"] = later_of(str(document.get("needs", "")), release)
+    document["needs"] = later_of(str(document.get("needs", "")), recipes.NEEDS)
 
 
 def set_values(document: TOMLDocument, settings: Settings) -> None:

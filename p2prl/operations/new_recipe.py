@@ -53,7 +53,6 @@ from p2prl.operations.defaults.resolve import (
     tell,
 )
 from p2prl.operations.document import Settings, recipe_of, set_values
-from p2prl.operations.former_requests import former_run
 from p2prl.operations.inputs.adapter import Adapter, find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.demonstrations import keep_demonstrations
@@ -129,10 +128,8 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     tell(draft, reporter)
     _warn_of_replaced(draft.document, own.settings, reporter)
     request_hash = "" if isinstance(asked.environment, Task) else hash_request(home, asked, origin, draft.recipe)
-    earlier = request_hash and (
-        written_before(home, request_hash, request.replaces) or former_run(home, asked, origin, draft.recipe, given)
-    )
-    recipe, text = _final(home, Run(draft.recipe, _text(draft, origin, task)), earlier or None, request, reporter)
+    earlier = written_before(home, request_hash, request.replaces) if request_hash else None
+    recipe, text = _final(home, Run(draft.recipe, _text(draft, origin, task)), earlier, request, reporter)
     if request.is_draft:
         return NewRecipe(recipe=recipe, fit=draft.fit, look=None)
     if not recipe.is_outdated:

@@ -7,7 +7,6 @@ request's options, its model and code, and the bytes of its data files. It does 
 import contextlib
 import dataclasses
 import json
-from collections.abc import Set
 from pathlib import Path
 from typing import Any
 
@@ -41,13 +40,13 @@ MODEL_AND_CODE: dict[str, Any] = {
 }
 
 
-def hash_options(request: RecipeRequest, without: Set[str] = CODE_PATHS) -> str:
+def hash_options(request: RecipeRequest) -> str:
     """Hash the options that are given, so that a new option changes no hash."""
-    names = {field.name for field in dataclasses.fields(request)} - NO_SETTINGS - BY_CONTENTS - without
+    names = {field.name for field in dataclasses.fields(request)} - NO_SETTINGS - BY_CONTENTS - CODE_PATHS
     blank = RecipeRequest(name="", path=request.path)
     trl_config = {key: value for key, value in request.trl_config.items() if key not in TRL_OUTPUTS}
     request = dataclasses.replace(request, trl_config=trl_config)
-    return hash_value(
+    return _hash_value(
         {name: getattr(request, name) for name in names if getattr(request, name) != getattr(blank, name)}
     )
 
@@ -62,7 +61,7 @@ def hash_request(home: Home, request: RecipeRequest, origin: Origin, draft: Reci
         demonstrations = _hash_data(demonstrations)
     begins_with = origin.shipped or origin.run.recipe.swarm_id.hex()
     data = [task, demonstrations, *originals_of(home, draft)]
-    return hash_value([hash_options(request), begins_with, *contents_of(draft, MODEL_AND_CODE), *data])
+    return _hash_value([hash_options(request), begins_with, *_model_and_code(draft), *data])
 
 
 def remember(home: Home, request_hash: str, recipe: Recipe) -> None:
@@ -85,16 +84,16 @@ def written_before(home: Home, request_hash: str, replaces: Path | None) -> Run 
     return None
 
 
-def contents_of(draft: Recipe, keys: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+def _model_and_code(draft: Recipe) -> tuple[str, dict[str, Any]]:
     source = "" if is_pinned_folder(draft.model.source) else draft.model.source  # A folder may move.
-    return source, draft.model_dump(mode="json", include=keys, exclude_defaults=True)
+    return source, draft.model_dump(mode="json", include=MODEL_AND_CODE, exclude_defaults=True)
 
 
 def _hash_data(source: str, *, is_test: bool = False) -> str:
     files = source_files(source, Reporter(), is_test=is_test) if source else []
-    return hash_value([(file.split, blake3().update_mmap(file.path).hexdigest()) for file in files])
+    return _hash_value([(file.split, blake3().update_mmap(file.path).hexdigest()) for file in files])
 
 
-def hash_value(value: object) -> str:
+def _hash_value(value: object) -> str:
     with_text_keys = json.loads(json.dumps(value, default=str, skipkeys=True))  # Numbers can't be sorted among texts.
     return blake3(json.dumps(with_text_keys, sort_keys=True).encode()).hexdigest()[:32]

@@ -66,7 +66,7 @@ from p2prl.operations.members.signing import find_signer, sign_successor, stoppe
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.settings import dotted
-from p2prl.operations.upgrade import check_current, check_settings, upgrade, upgrade_successor
+from p2prl.operations.upgrade import check_current, check_settings, upgrade, warn_of_other_merge
 from p2prl.peers.meeting import keep_secret, known_secret
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key, without_key
@@ -383,7 +383,7 @@ def _edited_document(
     loaded = _read_edited(home, edited) if edited else None
     before, text = loaded or (parent, parent_text)
     document = upgrade(home, Run(_with_files_of(parent, before), text), reporter)
-    upgrade_successor(document, parent, reporter)
+    warn_of_other_merge(parent, reporter)
     if parent.learner.founder and not before.learner.founder:  # the file as it was before `swarm create`
         document["name"] = parent.name
         document.setdefault("learner", {}).pop("learners", None)

@@ -1,14 +1,13 @@
 """Convert an outdated recipe to today's rules. `recipe/outdated.py` tells what is outdated."""
 
 import shlex
-from typing import Any
 
 import tomlkit
 from tomlkit import TOMLDocument
 
 from p2prl.core.runs import Run, has_run_here
 from p2prl.errors import ConfigError
-from p2prl.models.load import keep_path_here, without_path
+from p2prl.models.load import keep_path_here
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inputs.raw_data import convert_raw_data
 from p2prl.operations.reporter import Reporter
@@ -19,9 +18,6 @@ from p2prl.recipe.presets import TOOL_REVISION
 from p2prl.recipe.sections import AUTO, USUAL_SURPLUS
 from p2prl.runtime.paths import Home
 
-FIRST_TO_FOLLOW = (
-    "0.10.0"  # Earlier releases take a successor for a forgery if it names or merges its model in another way.
-)
 MERGED_ANEW = (
     "The adapter was merged by rounding to the nearest value, which dropped its smallest changes. It is now merged without "
     "that bias, so the model differs a little from the one that was scored."
@@ -44,17 +40,8 @@ def upgrade(home: Home, run: Run, reporter: Reporter, *, keeps_task: bool = True
             set_values(document, {"objective.name": objective})
         if recipe.learner.surplus != AUTO and recipe.learner.surplus > USUAL_SURPLUS:  # More used to count as that.
             set_values(document, {"learner.surplus": USUAL_SURPLUS})
-        _skip_thoughts(document)
         convert_raw_data(home, document, recipe, reporter, keeps_task=keeps_task)
     return document
-
-
-def _skip_thoughts(document: Any) -> None:
-    """Keep members with 0.9.0 from grading a model's thoughts in reasoning-gym."""
-    environment = document["environment"]
-    for member in (environment, *environment.get("mix", ()), *document.get("eval", {}).get("sets", ())):
-        if member.get("name", "").startswith("reasoning_gym:"):
-            member["params"] = {**member.get("params", {}), "revision": 2}
 
 
 def upgraded(home: Home, recipe: Recipe, text: str, reporter: Reporter) -> Run:
@@ -68,12 +55,8 @@ def upgraded(home: Home, recipe: Recipe, text: str, reporter: Reporter) -> Run:
     return Run(current, tomlkit.dumps(document))
 
 
-def upgrade_successor(document: TOMLDocument, parent: Recipe, reporter: Reporter) -> None:
-    """Settle what a successor needs because its parent's model was named or merged under other rules."""
-    if parent.model.source != without_path(parent.model.source):
-        set_needs(document, FIRST_TO_FOLLOW)
+def warn_of_other_merge(parent: Recipe, reporter: Reporter) -> None:
     if parent.learner.training == "lora" and rounds_to_nearest(parent):
-        set_needs(document, FIRST_TO_FOLLOW)
         reporter.warn(MERGED_ANEW)
 
 

@@ -77,7 +77,7 @@ __all__ = [
 ]
 
 UNSAID = 4  # the schema of a recipe that names none; raising it would move such recipes to another swarm
-NEEDS = "0.9.0"  # The oldest release that can run a new recipe. Raise it with a key or a rule that all members need.
+NEEDS = "0.10.0"  # The oldest release that can run a new recipe. Raise it with a key or a rule that all members need.
 MAX_RECIPE_BYTES = 32 * 2**10
 NAME = r"^[a-z0-9][a-z0-9-]{0,63}$"
 MAX_COMPLETION_TOKENS = 2**17  # as in `records.Tokens`
@@ -89,7 +89,7 @@ class Recipe(Section):
     name: str
     """For people; the only key that is not in the swarm id."""
     needs: Annotated[str, Field(pattern=r"^([0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4})?$")] = ""
-    """The oldest release of p2prl that can run the recipe, like 0.9.0. An older node asks its owner to update."""
+    """The oldest release of p2prl that can run the recipe, like 0.10.0. An older node asks its owner to update."""
     revision: Annotated[int, Field(ge=1, le=REVISION, strict=True)] = 1
     """Always 5. A recipe with a lower one is outdated: its run opens, and trains again after `p2prl recipe continue`."""
     invite_only: bool = False

@@ -29,14 +29,6 @@ UNUSED_KEYS = {
 }
 MAX_FILLED = 8  # With `fill_step`, a version had up to this many times `groups_per_step` groups.
 RETIRED_OBJECTIVES = {"gepo_regress": "gepo_token"}  # with what replaces each
-# The ids that `addition`, `smollm2-chain-sum`, `school-maths` and `qwen-five-tasks` had until 0.9.0. Stored requests cover
-# them.
-FORMER_STARTERS = {
-    "addition": "7e9b64552247fc33b2c770a49acabf44e849e1d48b16cf0c82bb7f6decd4b954",
-    "smollm2-chain-sum": "bd6e3ade1d8f43990a8f14ac09884eb7d7561beb51c8ac0e72f61eee33f23377",
-    "school-maths": "aa94e0c99628dba82993ef6ba51fdafb9d0413b651d7bb188de756cbdd60d641",
-    "qwen-five-tasks": "db8693dbe1408d495139ef29fccefade515d0202e1711aecabec23813e4c2756",
-}
 
 
 def without_retired_keys(data: dict[str, Any]) -> dict[str, Any]:
@@ -73,11 +65,6 @@ def max_groups(recipe: Recipe) -> int:
     """Return the most groups that one of a run's versions may have."""
     learner = recipe.learner
     return max(learner.max_batch, min(MAX_FILLED * learner.groups_per_step, 1024) if learner.fill_step else 0)
-
-
-def has_changed_prompts(recipe: Recipe) -> bool:
-    """Whether releases before 0.10.0 assign other prompts and group sizes to this recipe's workers."""
-    return recipe.sampling.by_difficulty
 
 
 def rounds_to_nearest(recipe: Recipe) -> bool:

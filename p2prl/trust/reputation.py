@@ -34,7 +34,6 @@ INNOCENT = frozenset(
         "unscored",
         "unknown_host",
         "learner_failed",
-        "old_release",
     }
 )
 # Only a dishonest or broken node causes these: wrong rewards, prompts that it was not assigned.

@@ -11,7 +11,7 @@ from tests.architecture.test_public_imports import PUBLIC
 
 # The changelog lists each of these breaks. A removed name also stands for all that is in it.
 REMOVED: set[str] = set()
-REMOVED_FROM_SURFACE: set[str] = set()
+REMOVED_FROM_SURFACE = {"old_release"}
 
 
 def frozen(kind):

@@ -116,7 +116,7 @@ def new_params(user_params: Mapping[str, Any], converted: Converted) -> dict[str
             f"column {converted.answer!r} holds tests, so every member's machine would run what the model writes, in a "
             "sandbox. If you want that, add --param sandbox=bubblewrap"
         )
-    revision = max(converted.revision, _revision_of(_REVISION | dict(user_params), "the data"))
+    revision = _revision_of(_REVISION | dict(user_params), "the data")
     params: dict[str, Any] = {"revision": revision, "template": converted.template}
     if converted.grader:
         params["grader"] = converted.grader

@@ -2,7 +2,7 @@
 
 Beside a data set's own parameters, `score = "last_integer"` compares the completion's last integer with the reference
 instead of using the data set's score, `extract` names the part that counts, and `template` is text around `{question}`.
-Only the text after a model's thoughts is graded. The parameter `revision = 2` makes 0.9.0 do so too, and has no effect here.
+Only the text after a model's thoughts is graded. Stored recipes may have the parameter `revision`, which has no effect.
 
 Each index has its own seed. A tenth of the questions, chosen by their text, is held out: indices from `HELD_OUT_FROM`
 on sample again until they find one of those, lower indices until they find another, at most `_MAX_TRIES` times. So a data

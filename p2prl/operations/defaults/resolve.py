@@ -6,7 +6,6 @@ above it.
 CONTRIBUTING.md says how to add a default.
 """
 
-import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -15,12 +14,11 @@ from tomlkit import TOMLDocument
 from p2prl.operations.defaults import task_rules, training_rules
 from p2prl.operations.defaults.draft import EDITED, Choice, Draft, values_of
 from p2prl.operations.defaults.facts import Facts
-from p2prl.operations.document import Settings, set_needs, set_values
+from p2prl.operations.document import Settings, set_values
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import PLAIN_VALUES
-from p2prl.recipe.sections import AUTO
 
 
 class Rule(NamedTuple):
@@ -75,10 +73,6 @@ SUCCESSOR = (
     _END,
     _EVALUATION_SIZE,
 )
-FIRST_WITH_SHA256 = "0.10.0"  # Earlier releases refuse a commit of the Hub that has 64 digits.
-FIRST_WITH_AUTO = "0.10.0"
-FIRST_WITH_KL_REFERENCE = "0.10.0"
-_SHA256_COMMIT = re.compile(r"(hf:)?[\w./-]+@[0-9a-f]{64}")
 _FROM_OPTIONS = ("name", "model.", "environment.", "reward.", "tools.", "warm_start.", "eval.sets", "eval.best_by")
 
 
@@ -99,15 +93,6 @@ def resolve(
     for rule in rules:
         draft.open_keys = rule.keys
         rule.apply(draft)
-    document = draft.document
-    models = (document.get("model", {}).get("source", ""), *document.get("reward", {}).get("models", ()))
-    if any(_SHA256_COMMIT.match(model) for model in map(str, models)):
-        set_needs(draft.edit(), FIRST_WITH_SHA256)
-    learner = document.get("learner", {})
-    if AUTO in (learner.get("learning_rate"), learner.get("surplus")) or "undoes_collapses" in learner:
-        set_needs(draft.edit(), FIRST_WITH_AUTO)
-    if "kl_reference" in document.get("objective", {}):
-        set_needs(draft.edit(), FIRST_WITH_KL_REFERENCE)
     return draft
 
 

@@ -11,7 +11,7 @@ from tomlkit import TOMLDocument
 
 from p2prl.core.lineage import Lineage
 from p2prl.data import demonstrations, image_file
-from p2prl.data.chats import THOUGHT, UNTRAINED, Turn
+from p2prl.data.chats import THOUGHT, Turn
 from p2prl.data.demonstration_rows import CHATS, REPLIES, THOUGHTS, DemonstrationRow, TaskColumns, rows_within
 from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration, count_rows
 from p2prl.data.files import TRAIN, split_of
@@ -24,7 +24,7 @@ from p2prl.environments.sources.dataset import IMAGE_PARAMS
 from p2prl.errors import ConfigError
 from p2prl.models.chat.thoughts import THINK_CLOSE, THINK_OPEN
 from p2prl.models.chat.tool_messages import split_tools
-from p2prl.operations.document import recipe_of, set_needs, set_values
+from p2prl.operations.document import recipe_of, set_values
 from p2prl.operations.inputs.data import source_files
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.images import keep_images, open_gallery
@@ -38,7 +38,6 @@ COLUMN_PREFIX = "column:"
 MAX_FROM_COLUMN = 2000
 MAX_NAMED = 50
 PROGRESS_ROWS = 5000
-FIRST_TO_SKIP_TURNS = "0.10.0"  # An earlier leader would imitate a marked reply between two others.
 TOO_MANY = "Take fewer, or train on all of them with TRL's SFTTrainer and name its result with --model"
 
 
@@ -87,8 +86,6 @@ def _read(
             raise ConfigError(f"{source} has more than {limit} of demonstrations. {TOO_MANY}")
         if number % PROGRESS_ROWS == 0:
             reporter.note(f"{number:,} demonstrations read")
-        if any(UNTRAINED in turn for turn in row.completion):
-            set_needs(document, FIRST_TO_SKIP_TURNS)
     if not content:
         causes = ". ".join(count_rows(tally.faults, tally.num_rows)) or "name other demonstrations"
         raise ConfigError(f"{source} has no rows to train on: {causes}")

@@ -23,15 +23,13 @@ from p2prl.models import hub
 from p2prl.models.images.families import family_of, image_settings, processor_template
 from p2prl.models.images.marks import NAME_DIGITS, marks_in
 from p2prl.models.load import ROUNDED, model_folder, original_files, parse_source, source_folder
-from p2prl.operations.document import recipe_of, set_needs, set_values
+from p2prl.operations.document import recipe_of, set_values
 from p2prl.operations.inputs.data_source import DataSource, recall, remember
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
 from p2prl.records import Pixels
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import counted
-
-FIRST_WITH_IMAGES = "0.10.0"
 
 
 def rules_of_model(home: Home, source: str, max_pixels: int = 0, script_folder: Path | None = None) -> ImageRules:
@@ -135,7 +133,6 @@ def set_images(home: Home, document: TOMLDocument, user_keys: Collection[str], *
         return
     if recipe.tools.agent:
         raise ConfigError("an agent writes its own prompts, which can't have images. Leave out --agent, or the images")
-    set_needs(document, FIRST_WITH_IMAGES)
     if model.images.image_processor and not is_new_model and not given:
         return
     folder = None if model.source.startswith("builtin:") else model_folder(model.source, home.models)

@@ -21,7 +21,7 @@ from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.load import model_folder
 from p2prl.models.shape import Shape, find_shape, prepared_shape
 from p2prl.node.startup.base_model import prepare_model
-from p2prl.operations.document import recipe_of, set_needs, set_values
+from p2prl.operations.document import recipe_of, set_values
 from p2prl.operations.inputs.demonstrations import show_thoughts
 from p2prl.operations.inputs.images import set_images
 from p2prl.operations.inputs.prompt_format import set_format
@@ -37,9 +37,6 @@ MIN_THINKING_TOKENS = 2048  # a recipe with this length is taken to want thinkin
 def check_source(source: str) -> None:
     if not source.isprintable():  # a child process could not even be given a null character
         raise ConfigError(f"the model source {source!r} holds control characters. Correct it")
-
-
-FIRST_TO_CAP = "0.10.0"  # Earlier releases run Gemma 2 without the cap on its attention scores.
 
 
 def set_model(
@@ -74,8 +71,6 @@ def set_model(
         document["model"] = {key: value for key, value in kept.items() if value}
         set_images(home, document, user_keys, is_new_model=prepared.source != section.get("source"))
     folder = None if prepared.source.startswith("builtin:") else prepared.weights.parent
-    if folder and json.loads((folder / "config.json").read_bytes()).get("attn_logit_softcapping"):
-        set_needs(document, FIRST_TO_CAP)
     return suit(document, folder, options, user_keys, strings)
 
 

@@ -61,7 +61,7 @@ def convert_raw_data(
         params = {key: value for key, value in member.params.items() if key != "revision"}
         path = _find(home, recipe, member.name.removeprefix("dataset:"), params.get("hash"))
         if canonical.is_canonical(path) and "answer" not in params and not has_run_here(home, recipe):
-            table["params"]["revision"] = 3  # The file has its own references and split.
+            table["params"]["revision"] = 2  # The file has its own references and split.
             continue
         if member.version.startswith("p2prl=="):
             del table["version"]

@@ -23,7 +23,7 @@ from p2prl.founder_code.source import column_words
 from p2prl.founder_code.tool_session import ToolSession
 from p2prl.founder_code.withheld import label
 from p2prl.models.images.marks import marks_in
-from p2prl.operations.document import recipe_of, set_needs
+from p2prl.operations.document import recipe_of
 from p2prl.operations.inputs.data import listed_columns, share_file, stem_of
 from p2prl.operations.inputs.data_source import recall, remember
 from p2prl.operations.inputs.stored_rows import data_file, whole_file
@@ -34,7 +34,6 @@ from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import counted
 
-FIRST_TO_WITHHOLD = "0.10.0"  # Earlier releases give code a missing value, and lack the newer parameters.
 MAX_LISTED = 50
 
 
@@ -66,9 +65,7 @@ def share_columns(
             read = asyncio.run(_read_in_trial(home, recipe, table["name"], table["params"], withheld))
             if read:
                 table["params"]["columns"] = sorted({*listed_columns(table["params"]), *read})
-                withheld = _share(home, recipe, table, words)
-        if (has_code and withheld) or table["params"].keys() & {"columns", "fallback"}:
-            set_needs(document, FIRST_TO_WITHHOLD)
+                _share(home, recipe, table, words)
 
 
 def _share(

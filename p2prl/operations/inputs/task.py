@@ -132,8 +132,6 @@ def task_section(home: Home, name: str, params: dict[str, Any]) -> dict[str, Any
         section["version"] = shown.version
     if shown.data_hash:
         params = params | {"hash": shown.data_hash}
-    if shown.name.startswith("reasoning_gym:"):  # Without this, members with 0.9.0 would grade a model's thoughts.
-        params = {"revision": 2} | params
     if shown.unsafe:  # its prompts differ between Python versions
         section["same_python"] = f"{sys.version_info[0]}.{sys.version_info[1]}"
     return section | ({"params": params} if params else {})

@@ -51,7 +51,7 @@ class ManifestsRequest(Wire, frozen=True):
     known: tuple[bytes, ...]
     version: Version | None = None  # names the head when its manifest id is unknown
     may_skip: bool = False  # milestones are enough where the chain is long
-    may_pack: bool = True  # Manifests always come compressed, but 0.9.0 must be asked for that.
+    may_pack: bool = True  # Unused; it keeps its position.
     within: Count = 0  # 0: any number
     may_refer: bool = False  # each may be compressed against the one sent before it
     after: Count = 0  # a step: asks for the peer's newest version in place of `head`, and to wait for one after this

@@ -22,11 +22,11 @@ THINKS = "{% for m in messages %}{{ m.content }} w1 {% endfor %}{% if add_genera
 
 
 def test_a_new_penalty_refers_to_the_warm_start_in_every_later_stage():
-    assert trained(*SOLVED, "--set", "learner.surplus=4").needs == "0.9.0"
+    trained(*SOLVED)
     home = Home.locate("home")
     for words in (PENALTY, ("--set", "learner.learning_rate=1e-5")):
         recipe, _ = continued(*words)
-        assert recipe.kl_reference_step == 1 and recipe.needs == "0.10.0" and recipe.start.step == 3
+        assert recipe.kl_reference_step == 1 and recipe.start.step == 3
         inherit(recipe, home)
         state = bytes.fromhex(recipe.parent.reference)
         assert state_hash(home.of(recipe.swarm_id).reference(state)) == state != recipe.start.hash
@@ -41,7 +41,7 @@ def test_a_stored_run_keeps_the_reference_that_it_had():
     parent = found_from_file()
     add_versions(Home.locate("home").of(parent.swarm_id), 2, (1, 2), recipe=parent)
     recipe, _ = continued("--set", "learner.learning_rate=1e-5")
-    assert recipe.kl_reference_step == 0 and recipe.needs == "0.9.0"
+    assert recipe.kl_reference_step == 0
 
 
 def test_a_corrected_file_is_read_again_only_for_a_new_warm_start():

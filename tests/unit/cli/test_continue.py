@@ -85,7 +85,7 @@ def start_node(home: Home) -> recipes.Recipe:
 def test_a_successor_starts_from_the_very_weights(home, chain, args, step):
     facts = continued(home, *SLOWER, *args)
     recipe = start_node(home)
-    assert (recipe.swarm_id.hex(), recipe.start.step, recipe.needs) == (facts["swarm"], step, "0.9.0")
+    assert (recipe.swarm_id.hex(), recipe.start.step, recipe.needs) == (facts["swarm"], step, recipes.NEEDS)
     assert state_hash(home.of(recipe.swarm_id).start) == chain[step - 1].version.hash == recipe.start.hash
     assert recipe.root_id == RECIPE.swarm_id and recipe.learner.learning_rate == 1e-4
     assert max(read_versions(home).curves()) == step

@@ -8,7 +8,6 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
-from p2prl.operations.former_requests import _has_same_demonstrations
 from p2prl.operations.inputs import demonstrations as inputs
 from p2prl.operations.inputs.stored_rows import held_out_tasks
 from p2prl.recipe.warm_start import schedule
@@ -85,7 +84,7 @@ def test_mistakes_show_before_anyone_trains():
         [*sums(10, 12, "completion"), *sums(70, 71, "completion"), wrong, wrong | {"completion": "1" * 99}],
     )
     recipe, said = new("mine", *SOLVED)
-    assert recipe.warm_start_step == 1 and recipe.needs == "0.10.0"
+    assert recipe.warm_start_step == 1
     assert "on 9 demonstrations" in said and "10+10=\u27e602" in said
     assert "4 of 14 (first in row 9) have a prompt of the test set" in said and "(first in row 14) are longer" in said
     assert "mean of 0.889" in said and "row 13" in said
@@ -135,7 +134,7 @@ def test_every_row_is_shown_under_its_number_in_the_file_or_counted_with_its_cau
         and "1 rows of solved.jsonl are marked" in said
     )
     assert "1 of 6 (first in line 3 of solved.jsonl) can't be trained" in said and "(first in row 6) are longer" in said
-    assert "are not used: source" in said and recipe.needs == "0.10.0"
+    assert "are not used: source" in said
     text = run("recipe", "demonstrations", "mine.toml")
     assert "--- row 5\n1+1=\u27e62\u27e71+1=21+1=\u27e62\u27e7\n--- row 6\n! Left out" in text
     first, _, last = json.loads(run("recipe", "demonstrations", "mine.toml", "--json").splitlines()[-1])[
@@ -167,21 +166,6 @@ def test_demonstrations_with_thoughts_keep_thinking_on(tmp_path):
     write("solved.jsonl", [row | {"reasoning": "Add."} for row in sums(10, 12)])
     recipe, said = new("mine", *SOLVED, "--model", f"folder:{model}", "--no-try")
     assert not recipe.model.template_options and "\u27e6<think>\n    Add." in said
-
-
-def test_a_former_run_is_known_by_its_questions_however_their_history_and_marks_were_read():
-    def recipe_with(name, row):
-        write("solved.jsonl", [row])
-        return new(name, *SOLVED, "--no-try")[0]
-
-    row = {"prompt": "10+10=", "completion": "02"}
-    earlier = recipe_with("earlier", row)
-    for name, changed, is_same in (
-        ("longer", {"history": [["1+1=", "2"]]}, True),
-        ("other", {"prompt": "11+10="}, False),
-    ):
-        draft = recipe_with(name, row | changed)
-        assert _has_same_demonstrations(Home.locate("home"), earlier, draft, is_column=False) == is_same
 
 
 def test_a_stage_whose_column_has_more_rows_does_not_repeat_it():

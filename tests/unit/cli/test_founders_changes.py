@@ -74,7 +74,7 @@ def test_a_stored_automatic_rate_keeps_its_ceiling_until_the_founder_names_a_rat
         found("--set", "learner.max_step_kl=10", "--set", "learner.surplus=4")
     recipe = continued("--set", setting)[0]
     assert (recipe.learner.learning_rate, recipe.learner.has_automatic_rate) == (rate, is_automatic)
-    assert recipe.undoes_collapses and recipe.needs == ("0.10.0" if rate == "auto" else "0.9.0")
+    assert recipe.undoes_collapses
 
 
 def test_added_and_removed_functions_follow_the_file():

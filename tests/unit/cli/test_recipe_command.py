@@ -89,7 +89,7 @@ def test_new_fills_in_names_versions_and_hashes(tmp_path: Path) -> None:
         "reasoning_gym:letter_counting",
         "reasoning-gym==0.1.25",
     )
-    assert made.environment.params == {"revision": 2, "max_words": 5}
+    assert made.environment.params == {"max_words": 5}
     assert (made.learner.max_age, made.learner.learning_rate) == (4, "auto")
     assert made.swarm_id.hex() in result.output
     assert p2prl(tmp_path, "new", "mine", "--out", str(path)).exit_code == 2
@@ -173,7 +173,7 @@ def test_one_worker_can_fill_a_batch_of_a_new_recipe(tmp_path: Path, given: list
 
 
 def test_a_copy_of_a_founders_recipe_is_told_that_it_keeps_its_settings(tmp_path: Path) -> None:
-    edited = changed(tmp_path, "revision = 5", 'revision = 5\nneeds = "0.9.0"')
+    edited = changed(tmp_path, "revision = 5", f'revision = 5\nneeds = "{recipe.NEEDS}"')
     result = p2prl(tmp_path, "new", "mine", "--from", str(edited), "--out", str(tmp_path / "b.toml"))
     assert recipe.load(tmp_path / "b.toml").swarm_id == recipe.load(edited).swarm_id and "--from" in result.stderr
 

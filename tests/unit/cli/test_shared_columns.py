@@ -72,7 +72,6 @@ def test_a_grader_s_data_has_no_unused_column_and_the_same_split(founder):
     recipe = founder.new()
     assert b"PRIVATE" not in founder.fetched(recipe)
     assert sides(founder.rows(recipe)) == sides(founder.rows(plain))
-    assert recipe.needs == plain.needs
     assert "the columns answer, question." in founder.said and "only their names: email, level." in founder.said
 
 
@@ -86,7 +85,7 @@ def test_no_marker_is_in_anything_that_members_fetch(founder):
     code = "def same(completions, answer, **rest):\n    return [float(a == c) for a, c in zip(answer, completions)]"
     paths = ("--reward", str(founder.folder / "r.py"), "--reward-files", str(founder.folder / "words"))
     recipe = founder.new(*paths, "--demonstrations", "shown.jsonl", "--shots", "1", "--system", "1", code=code)
-    assert b"PRIVATE" not in founder.fetched(recipe) and recipe.needs == "0.10.0"
+    assert b"PRIVATE" not in founder.fetched(recipe)
     listed = "the columns answer, question; the demonstrations; the files r.py, words/list.txt, with their comments"
     assert f"{listed}; the system prompt; 1 few-shot row." in founder.said
 

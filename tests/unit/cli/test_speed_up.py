@@ -17,7 +17,6 @@ from p2prl.cli.recipe.plan import _speed_up_text
 from p2prl.cli.render import status_text
 from p2prl.models.shape import MODELS
 from p2prl.operations.defaults.gpus import hypothetical_hardware
-from p2prl.operations.defaults.typical_recipe import typical_recipe
 from p2prl.operations.speed_up import predict
 from p2prl.planning.machine import make_plan
 from p2prl.telemetry.status import GivenStatus, Status, TrainingStatus
@@ -137,14 +136,3 @@ def test_the_status_asks_for_no_workers_shortly_before_the_end():
         True,
         False,
     ]
-
-
-@pytest.mark.parametrize(("num_digits", "needs"), [(40, recipes.NEEDS), (64, "0.10.0")])
-def test_a_recipe_with_a_long_commit_needs_a_release_that_reads_it(num_digits, needs):
-    source = f"hf:people/model@{'a' * num_digits}"
-    assert (
-        typical_recipe(
-            MODELS["Qwen3 0.6B"], {"model.source": source, "learner.learning_rate": 1e-4, "learner.surplus": 4}
-        ).needs
-        == needs
-    )

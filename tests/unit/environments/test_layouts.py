@@ -205,7 +205,7 @@ def test_a_small_file_that_expands_past_the_limit_is_refused(load, tmp_path, mon
 
 def test_squads_questions_are_paid_by_their_overlap_of_words(load):
     environment = load(SQUAD)
-    assert (environment.prompt(0), environment.num_prompts, environment.params_in_force["revision"]) == ("C\n\nQ", 1, 3)
+    assert (environment.prompt(0), environment.num_prompts) == ("C\n\nQ", 1)
     assert rewards(environment, "City of **Lima**.", "Lima", "Lima Lima Lima", "") == [1.0, 0.5, 1 / 3, 0.0]
     assert any("1 questions have no answer" in note for note in environment.notes)
 

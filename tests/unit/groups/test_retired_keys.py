@@ -1,15 +1,11 @@
 """A stored recipe with the keys that the surplus has replaced opens and trains."""
 
-import msgspec
 import pytest
 
 from benchmarks.recipes import plain_recipe
-from p2prl.groups import admission
 from p2prl.recipe import Recipe
 from p2prl.recipe.outdated import max_groups
 from p2prl.recipe.sections import EnvironmentSection, MixMember, SamplingSection
-from p2prl.trust.reputation import INNOCENT
-from tests import factories
 from tests.sim.scenarios import Learning, Pace
 from tests.unit.groups.nodes import three_nodes
 
@@ -35,17 +31,6 @@ def test_a_stored_recipe_keeps_its_cap(learner, cap):
 
 def test_the_larger_versions_of_filled_steps_stay_valid():
     assert [max_groups(stored(groups_per_step=4, fill_step=each)) for each in (False, True)] == [4, 32]
-
-
-@pytest.mark.parametrize(("size", "index", "reason"), [(4, 0, "wrong_size"), (2, 1, "bad_lottery")])
-def test_a_worker_that_still_samples_by_difficulty_is_told_to_update_and_not_blamed(size, index, reason):
-    group = factories.group(rewards=(1.0,) * size)
-    known = factories.knowledge(lottery=lambda *_: group.prompt_index + index)
-    rules = msgspec.structs.replace(factories.RULES, group_size=2)
-    assert admission.examine(group, bytes(32), group.worker, rules, known) == reason
-    rules = msgspec.structs.replace(rules, has_changed_prompts=True)
-    reason = admission.examine(group, bytes(32), group.worker, rules, known)
-    assert reason in INNOCENT and "update" in admission.REASONS[reason]
 
 
 def test_a_swarm_with_all_of_them_trains_on_plain_batches(memory_path):
