@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from p2prl.telemetry.report import Finding, Report
     from p2prl.telemetry.status import RunRow, Status
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 # The installer leaves packages to be compiled at their first import, and users can't fix what Python then warns of.
 warnings.filterwarnings("ignore", category=SyntaxWarning, module=r".*[/\\]site-packages[/\\]")
