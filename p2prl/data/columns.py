@@ -27,7 +27,7 @@ _OF_MESSAGES = ("role", "from", "content", "value", "tool_calls", "tool_call_id"
 
 @dataclass(frozen=True)
 class Readers:
-    """What reads a data set's rows. `named` are the columns that the founder lists, and the words of their code."""
+    """What reads a data set's rows. `named` are the columns that the founder lists, and those that their code looks up."""
 
     template: str
     answer: str = ""  # the column of references, if the founder has chosen it

@@ -79,7 +79,7 @@ class ConvertOptions:
     decimal_comma: bool | None = None
     has_reset: bool = False  # an environment's `reset` gets each row, and may write the prompt
     images: str = ""  # one of `images.MODES`
-    code_words: frozenset[str] = frozenset()  # the columns that the reward code may name
+    code_words: frozenset[str] = frozenset()  # the columns that the reward code looks up
     earlier: Path | None = None  # the canonical file of the run that is continued, which may be missing
     demonstrated: frozenset[str] = frozenset()  # The run's warm start has trained on these tasks; see `task_of`.
     gallery: Gallery | None = None  # It takes the rows' images.

@@ -21,7 +21,7 @@ _TRL = "trl.rewards"
 # Those of TRL's rewards that read only tokens, and those that need math-verify. All but the first kind expect chats.
 _TRL_ON_TOKENS = re.compile(r"overlong|repetition", re.IGNORECASE)
 _TRL_ON_MATH = re.compile(r"accuracy|cosine", re.IGNORECASE)
-_Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 
 @dataclass(frozen=True)
@@ -113,13 +113,13 @@ def _rewards(
     factories = from_trl - rewards
     for each in trees:  # methods too, by their bare names
         functions = (node for node in ast.walk(each) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
-        rewards |= {node.name for node in functions if _takes_completions(node)}
-        for name, value in _top_level(each):
+        rewards |= {node.name for node in functions if takes_completions(node)}
+        for name, value in top_level(each):
             if _is_reward(value, rewards, factories):
                 rewards.add(name)
             elif _is_factory(value, rewards, factories):
                 factories.add(name)
-    values = dict(_top_level(tree))
+    values = dict(top_level(tree))
     made = [value for name, value in values.items() if name in rewards and isinstance(value, ast.expr)]
     wrapped = {node.id for value in made for node in ast.walk(value) if isinstance(node, ast.Name)}
     listed = {item for node in ast.walk(tree) if isinstance(node, ast.List | ast.Tuple) for item in node.elts}
@@ -131,10 +131,10 @@ def _rewards(
         if name.startswith("_"):
             continue
         is_rebound = any(isinstance(node, ast.Name) and node.id == name for node in ast.walk(value))  # f = cached(f)
-        is_part = name in (wrapped if isinstance(value, _Function) else used) and not is_rebound
+        is_part = name in (wrapped if isinstance(value, Function) else used) and not is_rebound
         if _is_reward(value, rewards, factories) and not is_part:
             chosen.append(name)
-        elif name in rewards or (name not in used and isinstance(value, _Function | ast.ClassDef | ast.Call)):
+        elif name in rewards or (name not in used and isinstance(value, Function | ast.ClassDef | ast.Call)):
             unused.append(name)
     unnamed = (
         item for item in listed if isinstance(item, ast.Call | ast.Lambda) and _is_reward(item, rewards, factories)
@@ -142,8 +142,8 @@ def _rewards(
     return tuple(chosen), (*unused, *sorted(ast.unparse(item)[:60] for item in unnamed))
 
 
-def _top_level(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
-    """Yield each name that the module binds, with its definition, import or value."""
+def top_level(tree: ast.Module | ast.ClassDef) -> Iterator[tuple[str, ast.AST]]:
+    """Yield each name that a module or a class binds, with its definition, import or value."""
     for node in tree.body:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             yield node.name, node
@@ -154,11 +154,11 @@ def _top_level(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
             yield from ((target.id, node.value) for target in targets if isinstance(target, ast.Name))
 
 
-def _last_name(node: ast.AST) -> str:
+def last_name(node: ast.AST) -> str:
     return node.name if isinstance(node, ast.alias) else ast.unparse(node).rpartition(".")[2]
 
 
-def _takes_completions(function: _Function) -> bool:
+def takes_completions(function: Function) -> bool:
     args = function.args
     if any(arg.arg in _INPUTS for arg in (*args.args, *args.kwonlyargs)):
         return True
@@ -167,18 +167,18 @@ def _takes_completions(function: _Function) -> bool:
 
 
 def _is_reward(node: ast.AST, rewards: set[str], factories: set[str]) -> bool:
-    if isinstance(node, _Function):
-        return _takes_completions(node)
+    if isinstance(node, Function):
+        return takes_completions(node)
     if isinstance(node, ast.Call):
-        return _last_name(node.func) in factories or any(_is_reward(arg, rewards, factories) for arg in node.args[:1])
-    return isinstance(node, ast.Name | ast.Attribute | ast.alias) and _last_name(node) in rewards
+        return last_name(node.func) in factories or any(_is_reward(arg, rewards, factories) for arg in node.args[:1])
+    return isinstance(node, ast.Name | ast.Attribute | ast.alias) and last_name(node) in rewards
 
 
 def _is_factory(node: ast.AST, rewards: set[str], factories: set[str]) -> bool:
     if isinstance(node, ast.ClassDef):
         methods = (each for each in node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
-        is_callable = any(each.name in ("__call__", "forward") and _takes_completions(each) for each in methods)
-        return is_callable or not factories.isdisjoint(map(_last_name, node.bases))
+        is_callable = any(each.name in ("__call__", "forward") and takes_completions(each) for each in methods)
+        return is_callable or not factories.isdisjoint(map(last_name, node.bases))
     results = (each.value for each in ast.walk(node) if isinstance(each, ast.Return) and each.value)
     is_imported = isinstance(node, ast.alias) and node.name in factories
     return is_imported or any(_is_reward(result, rewards, factories) for result in results)
@@ -192,7 +192,7 @@ def _trl_names(node: ast.AST) -> list[str]:
 
 def _variables(node: ast.AST) -> list[str]:
     key = None
-    if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Load) and _last_name(node.value) == "environ":
+    if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Load) and last_name(node.value) == "environ":
         key = node.slice
     elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("getenv", "environ.get")):
         key = next(iter(node.args), None)
@@ -205,40 +205,11 @@ def words_of(source: bytes) -> set[str]:
     return _strings(tree) | {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)}
 
 
-_GET_COLUMNS = {
-    "completions",
-    "prompts",
-    "completion_ids",
-    "environments",
-    "model",
-}  # A function with one gets the row.
-
-
-def column_words(files: Mapping[str, bytes], *, has_reset: bool = False) -> set[str]:
-    """Return the columns that a bundle's code may name: as parameters, as strings, or in the braces of a format."""
-    words = {"environment"} if has_reset else set[str]()  # That column chooses among factories.
-    for source in (content for name, content in files.items() if name.endswith(".py")):
-        tree = _without_main(source)
-        for node in ast.walk(tree):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-                names = {each.arg for each in (*node.args.args, *node.args.kwonlyargs)}
-                # A helper's parameter that is called `name` or `text` asks for no column.
-                if node.args.kwarg or names & _GET_COLUMNS or getattr(node, "name", "") == "reset":
-                    words |= names
-            elif isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.In | ast.NotIn):
-                node.left = (
-                    ast.Constant(None) if isinstance(node.left, ast.Constant) else node.left
-                )  # It is only sought.
-        strings = _strings(tree)
-        words |= strings | {name for text in strings for name in re.findall(r"\{(\w+)[}.\[:!]", text)}
-    return words
-
-
 def strings_of(source: bytes) -> set[str]:
-    return _strings(_without_main(source))
+    return _strings(without_main(source))
 
 
-def _without_main(source: bytes) -> ast.Module:
+def without_main(source: bytes) -> ast.Module:
     """Return the file's tree without what is under `if __name__ == "__main__"`, which never runs on a node."""
     tree = _tree_or_empty(source)
     for node in tree.body:
@@ -307,9 +278,9 @@ def _needs_messages(nodes: Sequence[ast.AST]) -> bool:
     """Whether the code looks up "content" in a value that it does not also accept as a string."""
     lookups = set(filter(_reads_content, nodes))
     for node in nodes:
-        if isinstance(node, _Function | ast.IfExp):
+        if isinstance(node, Function | ast.IfExp):
             calls = (each for each in ast.walk(node) if isinstance(each, ast.Call) and len(each.args) == 2)
-            tests = [map(ast.unparse, call.args) for call in calls if _last_name(call.func) == "isinstance"]
+            tests = [map(ast.unparse, call.args) for call in calls if last_name(call.func) == "isinstance"]
             either = tuple(f"{value}[" for value, kind in tests if kind == "str" or isinstance(node, ast.IfExp))
             lookups -= {each for each in ast.walk(node) if each in lookups and ast.unparse(each).startswith(either)}
     return bool(lookups)

@@ -372,7 +372,6 @@ def _task(
     if names := sorted(kept.keys() - request.params.keys()):
         reporter.note(f"The data keeps these parameters of {origin.name}: {', '.join(names)}. --param changes them.")
     params = {**kept, **request.params}
-    resets = ToolsSection.model_validate(tools or document.unwrap().get("tools", {})).rows_are_tasks
     task = make_task(
         home,
         name,
@@ -381,7 +380,7 @@ def _task(
         test=request.test,
         reward=reward,
         num_shots=request.num_shots,
-        has_reset=resets,
+        tools=ToolsSection.model_validate(tools or document.unwrap().get("tools", {})),
         images=images,
     )
     if reward is not None and request.has_code:

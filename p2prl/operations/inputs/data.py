@@ -53,7 +53,7 @@ def store_data(
     """Convert `source` and the test set `test` into the node's folder of data sets. One of the two may be empty.
 
     `earlier` is the data file of the run that is continued. Data to train on keeps only the columns that its prompt and
-    its grader read, or that are among `code_words`. Where code is not known by its words, it keeps all.
+    its grader read, or that are among `code_words`. Where the code's lookups are not known, it keeps all.
     """
     files = source_files(source, reporter) if source else []
     if test:

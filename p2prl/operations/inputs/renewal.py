@@ -147,7 +147,7 @@ def renew_data(
         test=given.test or _earlier_test(home, recipe, source.test),
         reward=reward,
         num_shots=source.num_shots,
-        has_reset=recipe.tools.rows_are_tasks,
+        tools=recipe.tools,
         earlier=_data_file(home, recipe),
         demonstrated=demonstrated,
         images=images,

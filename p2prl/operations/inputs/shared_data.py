@@ -19,7 +19,7 @@ from p2prl.environments.sources.canonical_rows import row_columns, row_messages
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
 from p2prl.founder_code.client import RewardClient
-from p2prl.founder_code.source import column_words
+from p2prl.founder_code.lookups import looked_up_columns
 from p2prl.founder_code.tool_session import ToolSession
 from p2prl.founder_code.withheld import label
 from p2prl.models.images.marks import marks_in
@@ -46,7 +46,7 @@ def share_columns(
 ) -> None:
     """Let the document's data sets have just the columns that it reads. `origin` is the recipe that it is a copy of.
 
-    `may_run` says whether the recipe's code may be called, to find the columns that it reads without naming them.
+    `may_run` says whether the recipe's code may be called, to find the columns whose lookup its text does not show.
     `converted` names a data set that has just been converted for this reward, and so has those columns already.
     """
     recipe = recipe_of(document, "the recipe")
@@ -58,7 +58,7 @@ def share_columns(
         bundle = consent.stored_bundle(recipe, home) if has_code else None
         if data_file(home, recipe, table["name"]) is None or (has_code and bundle is None):
             continue
-        words = bundle and column_words(bundle.files, has_reset=recipe.tools.rows_are_tasks)
+        words = bundle and looked_up_columns(bundle.files, recipe.reward.functions, recipe.tools)
         withheld = _share(home, recipe, table, words, is_done=table is members[0] and table["name"] == converted)
         is_tried = (table["name"], recipe.reward.hash) == (origin.environment.name, origin.reward.hash)
         if has_code and withheld and not is_tried and may_run(recipe):

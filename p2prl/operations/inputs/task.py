@@ -13,13 +13,14 @@ from p2prl.environments import inspection
 from p2prl.environments.registry import full_name
 from p2prl.environments.spec import Member, Spec
 from p2prl.errors import ConfigError
-from p2prl.founder_code.source import column_words
+from p2prl.founder_code.lookups import looked_up_columns
 from p2prl.operations.inputs.data import store_data
 from p2prl.operations.inputs.data_source import DataSource, absolute, file_states, remember
 from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.inspector import ask_inspector
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe, data_folders
+from p2prl.recipe.sections import ToolsSection
 from p2prl.recipe.values import checked_param
 from p2prl.runtime.paths import Home
 
@@ -42,7 +43,7 @@ def make_task(
     test: str = "",
     reward: RewardFile | None = None,
     num_shots: int = 0,
-    has_reset: bool = False,
+    tools: ToolsSection = ToolsSection(),
     earlier: Path | None = None,
     demonstrated: frozenset[str] = frozenset(),
     images: ImageRules = ImageRules(),
@@ -73,11 +74,11 @@ def make_task(
         test,
         has_reward=reward is not None,
         num_shots=num_shots,
-        has_reset=has_reset,
+        has_reset=tools.rows_are_tasks,
         earlier=earlier,
         demonstrated=demonstrated,
         images=images,
-        code_words=None if reward is None else column_words(reward.bundle.files, has_reset=has_reset),
+        code_words=None if reward is None else looked_up_columns(reward.bundle.files, reward.weights, tools),
     )
     if reward is not None:
         reward.check_columns(stored.converted.columns)

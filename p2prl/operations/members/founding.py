@@ -12,6 +12,7 @@ from p2prl.core.roster import Rosters
 from p2prl.core.runs import Run, find_recipe
 from p2prl.core.swarm_key import open_identity
 from p2prl.errors import ConfigError
+from p2prl.founder_code.consent import stored_consent
 from p2prl.leadership.make_roster import make_roster
 from p2prl.operations.document import recipe_of
 from p2prl.operations.inputs.shared_data import share_columns
@@ -53,7 +54,7 @@ def found_swarm(home: Home, request: FoundingRequest, reporter: Reporter) -> Fou
     origin, text = find_recipe(home, request.recipe)
     check_peers(request.learners)
     document = upgrade(home, Run(origin, text), reporter)
-    share_columns(home, document, origin)
+    share_columns(home, document, origin, lambda copy: bool(stored_consent(home, copy.reward.hash)))
     key = request.key or home.founder
     if not request.learners or key == home.founder:
         create_home(home, reporter)

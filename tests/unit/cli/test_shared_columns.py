@@ -133,6 +133,23 @@ def test_code_gets_the_columns_that_it_needs_and_no_others(founder, words, code)
     assert all(row["level"] == f"L{row['question'][:2]}" and "_reference" not in row for row in founder.rows(recipe))
 
 
+@pytest.mark.parametrize("choice", ["r.py:no_echo", "r.py:no_echo,short"])
+def test_a_string_or_an_unchosen_reward_sends_no_column(founder, choice):
+    code = """
+        def no_echo(prompts, completions, **columns):
+            return [float(each["role"] == "user") for each in prompts[0]][:1] * len(completions)
+
+        def short(completions):
+            return [len(each) for each in completions]
+
+        def by_user(completions, user):
+            return [len(each) for each in user]
+    """
+    rows = [{"prompt": [{"role": "user", "content": row["question"]}], "user": row["email"]} for row in ROWS]
+    recipe = founder.new("--reward", choice, "--no-trust-code", code=code, rows=rows)
+    assert b"PRIVATE" not in founder.fetched(recipe) and "only their names: user." in founder.said
+
+
 @pytest.mark.slow
 def test_edited_code_gets_a_column_back_from_the_founder_s_home_only(founder):
     first = founder.new("--reward", "r.py", code="def f(completions):\n    return [0] * len(completions)")
