@@ -57,6 +57,7 @@ from p2prl.operations.inputs.adapter import Adapter, find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.demonstrations import keep_demonstrations
 from p2prl.operations.inputs.images import rules_of_model
+from p2prl.operations.inputs.kept_data import note_written
 from p2prl.operations.inputs.model_checks import (
     cached_model,
     read_chat_template,
@@ -137,6 +138,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     _write(request.path, text)
     tell_what_members_get(home, recipe, reporter)
     remember_choices(home, recipe, choices_of(draft, recipe), origin.recipe)
+    note_written(home, recipe, request.replaces or request.path)
     if request_hash:
         remember(home, request_hash, recipe)
     if recipe.swarm_id == origin.run.recipe.swarm_id:

@@ -7,6 +7,7 @@ request's options, its model and code, and the bytes of its data files. It does 
 import contextlib
 import dataclasses
 import json
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +69,14 @@ def remember(home: Home, request_hash: str, recipe: Recipe) -> None:
     with contextlib.suppress(OSError, StoreError):  # A recipe can be written without a home.
         home.create()
         replace_file(home.requests / request_hash, recipe.swarm_id.hex().encode())
+
+
+def forget_requests(home: Home, swarms: Collection[bytes]) -> None:
+    """Let the requests that gave these swarms write new recipes."""
+    ids = {swarm.hex().encode() for swarm in swarms}
+    for note in home.requests.glob("*"):
+        if note.read_bytes() in ids:
+            note.unlink()
 
 
 def written_before(home: Home, request_hash: str, replaces: Path | None) -> Run | None:

@@ -125,7 +125,7 @@ def pack(name: str, *paths: str) -> None:
 
     for folder in NOT_KEPT:
         shutil.rmtree(Path("home", folder), ignore_errors=True)
-    for note in Path("home/state/data-sources").glob("*"):
+    for note in (*Path("home/state/data-sources").glob("*"), *Path("home/state/requests").glob("*.written")):
         note.write_text(note.read_text().replace(f"{Path.cwd()}/", ""))
     with tarfile.open(FOLDER / f"{name}.tar.xz", "w:xz") as archive:
         for path in paths:

@@ -37,16 +37,18 @@ def runs(ctx: click.Context, as_json: bool) -> None:
 @click.option("-y", "--yes", is_flag=True, help="Don't ask first.")
 @click.pass_context
 def delete(ctx: click.Context, run: str, yes: bool) -> None:
-    """Delete RUN's versions, checkpoints and scores. The node must be stopped."""
+    """Delete RUN's versions, checkpoints, scores and data. The node must be stopped."""
     from p2prl.operations.runs.delete_run import delete_run
 
     def confirm(question: str) -> None:
         if not is_interactive():
-            raise ConfigError(f"nothing was deleted. To delete {run} with all its training, add --yes")
+            raise ConfigError(f"nothing was deleted. To delete {run} with all its training and its data, add --yes")
         click.confirm(question, abort=True, err=True)
 
-    label = delete_run(home_of(ctx), run, (lambda _: None) if yes else confirm)
-    echo(f"The run {label} is deleted.")
+    deleted = delete_run(home_of(ctx), run, (lambda _: None) if yes else confirm)
+    echo(f"The run {deleted.label} is deleted. To repeat a run on your own data, write its recipe again.")
+    for path, user in deleted.kept_data.items():
+        echo(f"{path} stays, since {user} uses it.")
     echo(f"Downloaded models stay in the cache. To see whether you can delete that: {home_of(ctx).command} paths")
 
 

@@ -18,6 +18,7 @@ from p2prl.node.startup.base_model import prepare_base
 from p2prl.operations.checks.demonstration_scores import score_sample, tell_of_scores
 from p2prl.operations.consent import require_consent
 from p2prl.operations.inputs.data import store_data
+from p2prl.operations.inputs.data_source import DataSource, absolute, file_states, remember
 from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX, column_of_replies
 from p2prl.operations.inputs.images import rules_of_run
 from p2prl.operations.reporter import Reporter
@@ -174,6 +175,8 @@ def _with_own_rows(home: Home, recipe: Recipe, source: str | None) -> Recipe | N
             has_reset=recipe.tools.rows_are_tasks,
             images=rules_of_run(home, recipe),
         )
+        # By this record, the copy is deleted together with the demonstrations.
+        remember(home, stored.name, DataSource(train=absolute(source), files=file_states(absolute(source))))
         replies = column_of_replies(home, recipe, source)
         if stored.converted.answer.lower() == replies.lower() and not recipe.has_reward_code:
             return None  # Each completion would be its own reference.

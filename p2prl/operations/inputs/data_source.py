@@ -65,5 +65,15 @@ def whole_copy(home: Home, environment: str) -> Path:
     return _record(home, environment).with_suffix(".whole")
 
 
+def held_out_copy(home: Home, environment: str) -> Path:
+    """Return the place of a data set's test rows, for converting them again once their own file is gone."""
+    return home.cache / "test-rows" / _record(home, environment).stem
+
+
+def copies_of(home: Home, name: str) -> tuple[Path, ...]:
+    """Return all that the home may keep beside one of its data files."""
+    return held_out_copy(home, name), whole_copy(home, name), _record(home, name)
+
+
 def _record(home: Home, environment: str) -> Path:
     return home.state / "data-sources" / f"{Path(environment.removeprefix('dataset:')).name}.json"

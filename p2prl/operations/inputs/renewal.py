@@ -16,7 +16,7 @@ from p2prl.founder_code.gather import gather
 from p2prl.founder_code.source import outline
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.operations.document import Settings, recipe_of, set_values
-from p2prl.operations.inputs.data_source import DataSource, absolute, file_states, recall, remember
+from p2prl.operations.inputs.data_source import DataSource, absolute, file_states, held_out_copy, recall, remember
 from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX, set_demonstrations
 from p2prl.operations.inputs.model_checks import cached_model
 from p2prl.operations.inputs.prompt_format import set_format, strings_of
@@ -207,7 +207,7 @@ def _earlier_test(home: Home, recipe: Recipe, name: str) -> str:
     with data.open("rb") as lines:
         rows = (row for row in map(json.loads, lines) if row[canonical.SPLIT] == "test")
         text = "\n".join(json.dumps({key: value for key, value in row.items() if key not in added}) for row in rows)
-    copy = home.cache / "test-rows" / data.name
+    copy = held_out_copy(home, recipe.environment.name)
     replace_file(copy, text.encode())
     return str(copy)
 

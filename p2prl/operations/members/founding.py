@@ -15,6 +15,7 @@ from p2prl.errors import ConfigError
 from p2prl.founder_code.consent import stored_consent
 from p2prl.leadership.make_roster import make_roster
 from p2prl.operations.document import recipe_of
+from p2prl.operations.inputs.kept_data import forget_written, note_written
 from p2prl.operations.inputs.shared_data import share_columns
 from p2prl.operations.new_home import create_home
 from p2prl.operations.reporter import Reporter
@@ -71,6 +72,8 @@ def found_swarm(home: Home, request: FoundingRequest, reporter: Reporter) -> Fou
         raise ConfigError(f"there is a recipe {recipe.name!r} already ({path}). Choose another one with --name")
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(tomlkit.dumps(document), "utf-8")
+    forget_written(home, origin.swarm_id)  # The draft has become this swarm.
+    note_written(home, recipe, path)
     if origin.is_outdated:
         reporter.note(f"{origin.name} is outdated, so its copy gets today's rules.")
     learners = request.learners or origin.learner.learners or (open_identity(home, recipe)[0].peer_id,)
