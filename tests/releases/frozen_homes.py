@@ -69,6 +69,7 @@ READINGS = {
 }
 SETTINGS = {"SWARM__HOST": "127.0.0.1", "SWARM__PORT": "0", "WEB__PORT": "0", "LIMITS__THREADS": "1"}
 NOT_KEPT = ("state/logs", "cache/compiled", "cache/environments", "cache/rewards")
+NOTES_OF_PATHS = ("state/data-sources/*", "state/requests/*.written", "cache/models/.*.path")
 MAX_CHECKPOINT_BYTES = 2**20  # A learner goes on without its optimiser's state.
 REWARDS = '''def high_digits(completions, **columns):
     """Count the digits above 4."""
@@ -125,7 +126,7 @@ def pack(name: str, *paths: str) -> None:
 
     for folder in NOT_KEPT:
         shutil.rmtree(Path("home", folder), ignore_errors=True)
-    for note in (*Path("home/state/data-sources").glob("*"), *Path("home/state/requests").glob("*.written")):
+    for note in (path for pattern in NOTES_OF_PATHS for path in Path("home").glob(pattern)):
         note.write_text(note.read_text().replace(f"{Path.cwd()}/", ""))
     with tarfile.open(FOLDER / f"{name}.tar.xz", "w:xz") as archive:
         for path in paths:
