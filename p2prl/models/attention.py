@@ -49,6 +49,15 @@ def fuses_grouped_queries(key: Tensor, *, is_masked: bool) -> bool:
     return key.is_cpu or (key.is_cuda and not is_masked and key.shape[-1] <= MAX_FLASH_HEAD and _has_flash(key.dtype))
 
 
+def has_varlen_kernel(query: Tensor, value: Tensor) -> bool:
+    """Whether torch's flash kernel can attend within many sequences of different lengths in one call."""
+    head_size = query.shape[-1]
+    fits = head_size == value.shape[-1] and head_size <= MAX_FLASH_HEAD and head_size % 8 == 0
+    return (
+        query.is_cuda and query.dtype == torch.bfloat16 and fits and not torch.version.hip and _has_flash(query.dtype)
+    )
+
+
 def _has_flash(dtype: torch.dtype) -> bool:
     is_narrow = dtype != torch.float32 or torch.is_autocast_enabled("cuda")
     if torch.version.hip:

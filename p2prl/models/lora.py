@@ -14,6 +14,7 @@ That is stochastic rounding with the same draws every time: it is unbiased, and 
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from torch import Tensor, nn
 
 from p2prl.errors import BadRecord, ConfigError
 from p2prl.models.architecture import text_layers
+from p2prl.models.compiling import Fused, can_compile
 from p2prl.models.lora_rule import Lora, all_linear, target_names
 from p2prl.models.state import open_state, require_tensors
 from p2prl.models.tensors import read_state
@@ -30,6 +32,7 @@ from p2prl.recipe.sections import ALL_LINEAR
 HALVES = (".lora_a", ".lora_b")
 _BLOCK = 2**22  # elements of a float64 temporary
 _CPU_BLOCK = 2**16  # for each thread, so that the temporaries stay in its cache
+_MAX_FUSED_RANK = 32  # The fused kernel spells out its sum.
 _LOW_BITS = 0xFFFF  # of a float32, which a bf16 lacks
 
 Pair = tuple[Tensor, Tensor]  # A [rank, d_in], B [d_out, rank]
@@ -145,8 +148,8 @@ def merge(base: Tensor, pair: Pair, lora: Lora, transposed: bool = False) -> Ten
 
 @torch.no_grad()
 def merge_into(weight: Tensor, base: Tensor, pair: Pair, lora: Lora, transposed: bool = False) -> None:
-    """Overwrite `weight` with the result of `merge`. A CPU does so in place, which spares it two copies."""
-    if weight.is_cpu and weight.dtype in (torch.bfloat16, torch.float32):
+    """Overwrite `weight` with the result of `merge`. That is done in place, which spares two copies."""
+    if not weight.is_mps and weight.dtype in (torch.bfloat16, torch.float32):
         _merge_blocks(weight.detach(), base, pair, lora, transposed)
     else:
         weight.copy_(merge(base, pair, lora, transposed))
@@ -155,8 +158,13 @@ def merge_into(weight: Tensor, base: Tensor, pair: Pair, lora: Lora, transposed:
 def _merge_blocks(result: Tensor, base: Tensor, pair: Pair, lora: Lora, transposed: bool) -> None:
     """Write into `result`, which is bf16 or float32. All blocks share their temporaries."""
     base = base.detach().to(result.device, torch.bfloat16)
-    a, b = (factor.detach().to(result.device, torch.bfloat16).double() for factor in pair)
+    a, b = (factor.detach().to(result.device, torch.bfloat16) for factor in pair)
     left, right = (a.t(), b.t()) if transposed else (b, a)
+    if lora.random_residuals and len(a) <= _MAX_FUSED_RANK and can_compile(result.device):
+        constants = _device_constants(result.shape, result.device, lora.scale)
+        _merge_fused(result, base, left.contiguous(), right.contiguous(), *constants)
+        return
+    left, right = left.double(), right.double()
     block = min(_BLOCK, _CPU_BLOCK * torch.get_num_threads()) if result.is_cpu else _BLOCK
     height = max(1, block // max(1, result.shape[1]))
     right = right.contiguous()
@@ -164,7 +172,7 @@ def _merge_blocks(result: Tensor, base: Tensor, pair: Pair, lora: Lora, transpos
         for part, weights, rows in zip(result.split(height), base.split(height), left.split(height), strict=True):
             part.copy_((rows @ right).mul_(lora.scale).add_(weights.double()).float().bfloat16())
         return
-    row_keys, column_keys = _residual_keys(result)
+    row_keys, column_keys = _residual_keys(result.shape, result.device)
     # Operations with Python's ints are slower.
     low_bits, high_bits, shift = torch.tensor([_LOW_BITS, ~_LOW_BITS, 16], dtype=torch.int32)
     exact = right.new_empty(result[:height].shape)
@@ -183,14 +191,31 @@ def _merge_blocks(result: Tensor, base: Tensor, pair: Pair, lora: Lora, transpos
             torch.bitwise_and(bits, high_bits, out=part)
 
 
-def _residual_keys(matrix: Tensor) -> tuple[Tensor, Tensor]:
+@Fused
+def _merge_fused(
+    result: Tensor, base: Tensor, left: Tensor, right: Tensor, scale: Tensor, row_keys: Tensor, column_keys: Tensor
+) -> None:
+    """The same sum and truncation as one expression, so that a GPU reads and writes each weight once."""
+    products = (left[:, rank, None].double() * right[rank].double() for rank in range(len(right)))
+    bits = (base.double() + scale * sum(products)).float().view(torch.int32)
+    result.copy_(((bits + (row_keys * column_keys & _LOW_BITS)) & ~_LOW_BITS).view(torch.float32))
+
+
+@lru_cache(maxsize=32)
+@torch.inference_mode(False)
+def _device_constants(shape: torch.Size, device: torch.device, scale: float) -> tuple[Tensor, ...]:
+    keys = (each.clone() for each in _residual_keys(shape, device))
+    return torch.tensor([scale], dtype=torch.float64, device=device), *keys
+
+
+def _residual_keys(shape: torch.Size, device: torch.device) -> tuple[Tensor, Tensor]:
     """Return an odd hash of each row [rows, 1] and column [columns]. The low bits of their product are a weight's residual.
 
     No integer overflows, so all devices agree. Stored versions depend on these values, which must never change.
     """
-    hashes = torch.arange(1, sum(matrix.shape) + 1, device=matrix.device)
+    hashes = torch.arange(1, sum(shape) + 1, device=device)
     for _ in range(3):
         hashes = (hashes * 0x45D9F3B) & 0xFFFFFFFF
         hashes ^= hashes >> 16
-    rows, columns = ((hashes & _LOW_BITS) | 1).int().split(list(matrix.shape))
+    rows, columns = ((hashes & _LOW_BITS) | 1).int().split(list(shape))
     return rows[:, None], columns & (_LOW_BITS >> 1)

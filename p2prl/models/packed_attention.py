@@ -108,6 +108,17 @@ def _describe(layer: Any, arguments: dict[str, Any]) -> AttentionLayer:
     return AttentionLayer(layer.layer_idx, arguments.get("scaling"), arguments.get("sliding_window", configured))
 
 
+def run_packed(layer: Any, query: Tensor, key: Tensor, value: Tensor, arguments: dict[str, Any]) -> Tensor:
+    """Call the `packed_attention` of a pass with a layer's tensors, which are [1, heads, tokens, head_dim]."""
+    packed: PackedAttention = arguments["packed_attention"]
+    return packed(_describe(layer, arguments), *_by_token(query, key, value)).contiguous()[None]
+
+
+def _by_token(*tensors: Tensor) -> list[Tensor]:
+    """The last tensor is the values, whose dtype all get."""
+    return [tensor.squeeze(0).transpose(0, 1).to(tensors[-1].dtype) for tensor in tensors]
+
+
 @cache
 def _install() -> None:
     """Wrap transformers' SDPA attention. Calls that bring no `packed_attention` pass through unchanged."""
@@ -118,16 +129,12 @@ def _install() -> None:
     def forward(
         layer: Any, query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any
     ) -> tuple[Tensor, None]:
-        packed: PackedAttention | None = kwargs.get("packed_attention")
         record: Recorder | None = kwargs.pop("attention_recorder", None)
-
-        def by_token(*tensors: Tensor) -> list[Tensor]:
-            return [tensor.squeeze(0).transpose(0, 1).to(value.dtype) for tensor in tensors]
-
         if record is not None:
-            record(_describe(layer, kwargs), *by_token(key, value))
-        if packed is None:
+            record(_describe(layer, kwargs), *_by_token(key, value))
+        if "packed_attention" not in kwargs:
             return plain(layer, query, key, value, *args, **kwargs)
-        return packed(_describe(layer, kwargs), *by_token(query, key, value)).contiguous()[None], None
+        # A compiled layer brings a `run_packed` that the compiler leaves alone.
+        return kwargs.get("run_packed", run_packed)(layer, query, key, value, kwargs), None
 
     AttentionInterface.register("sdpa", forward)

@@ -26,6 +26,7 @@ WEIGHT_BYTES = 2
 OPTIMISER_BYTES = 10
 GRADIENT_BYTES = 4
 MAX_LOGITS = 2**24  # in each of the output layer's two float32 buffers
+FUSED_LOGITS = 2**26  # of a frozen output layer on tensor cores: enough tokens to pay for reading its weights
 GPU_TILE = 2**23  # values of the output layer that are converted at once: enough to hide the launch of a kernel
 MAX_SHARING = 10**9  # trained parameters; see `may_share_prompts`
 
@@ -170,7 +171,9 @@ def _logit_bytes(shape: Shape, learner: LearnerSection, num_sampled: int) -> int
     """Return the memory of a slice of logits with a tile of the output layer, or else of that layer's gradients."""
     at_once = max(shape.vocab_size, min(num_sampled * shape.vocab_size, MAX_LOGITS))
     backward = at_once + 2 * shape.num_embedded if learner.training == "full" else 0
-    return 4 * max(2 * at_once + min(shape.num_embedded, GPU_TILE), backward)  # float32
+    tiled = 4 * max(2 * at_once + min(shape.num_embedded, GPU_TILE), backward)  # float32
+    may_fuse = learner.training == "lora" and learner.compute == "bfloat16"
+    return max(tiled, may_fuse * (4 + 2) * min(num_sampled * shape.vocab_size, FUSED_LOGITS))  # with their gradient
 
 
 NAME = "pass-size"  # the file in which `MicroBatchSize` is saved
@@ -179,7 +182,7 @@ PATIENCE = 16  # gradients that must fit before a reduced micro-batch doubles
 MAX_PATIENCE = 4096
 CHECKPOINTED_GROWTH = 6  # With gradient checkpointing, a token of Qwen3 needs at most a sixth of the memory.
 MAX_GROWTH = 4  # of a micro-batch beyond its saturating size; see `fastest_tokens`
-FLOPS = {"cpu": 520 * 10**9, "cuda": 2**46}  # per micro-batch, enough to saturate the device
+FLOPS = {"cpu": 520 * 10**9, "cuda": 2**49}  # per micro-batch, enough to saturate the device
 
 
 def saturating_tokens(device: str, num_parameters: int, needs_norms: bool = False) -> int:
@@ -188,7 +191,7 @@ def saturating_tokens(device: str, num_parameters: int, needs_norms: bool = Fals
     It doubles with score norms, because all but one of the micro-batches of a split group then run twice.
     """
     # Forward and backward take 6 FLOPs per parameter and token.
-    return max(MIN_TOKENS, (1 + needs_norms) * FLOPS.get(device, 2**46) // (6 * num_parameters))
+    return max(MIN_TOKENS, (1 + needs_norms) * FLOPS.get(device, FLOPS["cuda"]) // (6 * num_parameters))
 
 
 def saturating_tokens_for(module: Any, device: str, needs_norms: bool = False) -> int:

@@ -127,12 +127,11 @@ def _random_numbers(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) 
 
 def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tensor) -> Tensor:
     """Return [3, N]: the bounds of the numbers that give each token, and its log-prob."""
-    device = policy.device
-    ids = rows.ids[picked].to(device)
-    position = (rows.prompt_length[picked][row] + offset).to(device)
-    row = row.to(device)
+    ids = rows.ids[picked]
+    position = rows.prompt_length[picked][row] + offset
     chunks = list[Tensor]()
-    tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
+    columns = (ids[row, position], rows.temperature[picked][row], row)
+    tokens = Tokens(*(column.to(policy.device) for column in columns), len(ids))
     states = policy.completion_states(ids, row, position, images=rows.images_of(picked))
     for part, logprobs in policy.head.distributions(states, tokens):
         logp = logprobs.gather(1, tokens.ids[part, None])[:, 0]

@@ -65,6 +65,6 @@ def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Re
     )
     rows = collate(chosen, recipe.learner.max_age)
     for picked in policy.micro_batches(rows, recipe.learner.micro_batch_tokens):
-        batch = rows.batch.split(picked).to(policy.device)
+        batch = rows.batch.split(picked)
         partial_grad = with_ess(partial_grad, batch, token_logprobs(policy, rows, batch, picked).logp, objective)
     return step_size_ess(partial_grad, recipe)

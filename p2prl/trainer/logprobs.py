@@ -27,23 +27,28 @@ class TokenLogprobs:
 
 
 def run_micro_batch(policy: Policy, rows: Rows, micro_batch: MicroBatch) -> tuple[Batch, TokenLogprobs]:
-    batch = rows.batch.split(micro_batch.picked).to(policy.device)
+    batch = rows.batch.split(micro_batch.picked)
     return batch, token_logprobs(policy, rows, batch, micro_batch.picked, micro_batch.prefix)
 
 
 def token_logprobs(
     policy: Policy, rows: Rows, batch: Batch, picked: Tensor, prefix: SharedPrefix | None = None
 ) -> TokenLogprobs:
-    """`batch` is the part of `rows.batch` with the rows `picked` (long [N]), on the policy's device."""
+    """`batch` is the part of `rows.batch` with the rows `picked` (long [N]). The result is on the batch's device.
+
+    A batch is best left on the host. An objective then costs a GPU one transfer, however many numbers it reads.
+    """
     device = policy.device
-    ids = rows.ids[picked].to(device)
-    row, offset = batch.mask.nonzero(as_tuple=True)
-    position = rows.prompt_length[picked].to(device)[row] + offset
-    tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
+    ids = rows.ids[picked]
+    at = batch.mask.nonzero(as_tuple=True)
+    row, offset = (each.cpu() for each in at)
+    position = rows.prompt_length[picked][row] + offset
     states = policy.completion_states(ids, row, position, prefix, rows.images_of(picked))
-    chosen, entropy = policy.head.logprobs(states, tokens)
-    empty = torch.zeros(batch.mask.shape, dtype=torch.float32, device=device)
-    return TokenLogprobs(empty.index_put((row, offset), chosen), empty.index_put((row, offset), entropy))
+    columns = (ids[row, position], rows.temperature[picked][row], row)
+    tokens = Tokens(*(column.to(device, non_blocking=device.type == "cuda") for column in columns), len(ids))
+    chosen, entropy = torch.stack(policy.head.logprobs(states, tokens)).to(batch.mask.device)
+    empty = torch.zeros_like(batch.mask, dtype=torch.float32)
+    return TokenLogprobs(empty.index_put(at, chosen), empty.index_put(at, entropy.detach()))
 
 
 def interpolate_prox(batch: Batch, logp: Tensor) -> Batch:
@@ -85,5 +90,5 @@ def all_token_logprobs(policy: Policy, rows: Rows, budget: int) -> TokenLogprobs
     for micro_batch in own_micro_batches(policy, rows, budget):
         _, tokens = run_micro_batch(policy, rows, micro_batch)
         if micro_batch.is_real:
-            values[:, micro_batch.picked] = torch.stack([tokens.logp, tokens.entropy]).cpu()
+            values[:, micro_batch.picked] = torch.stack([tokens.logp, tokens.entropy])
     return TokenLogprobs(*torch.stack(policy.ranks.all_gather(values)).sum(0))

@@ -44,7 +44,7 @@ def split_groups(policy: Policy, rows: Rows, budget: int) -> Iterator[list[Micro
     """Yield each group's micro-batches, between the forward and the backward pass of its prompt."""
     for in_group in each_group(rows):
         length = int(rows.prompt_length[in_group][0])
-        pieces = policy.micro_batches(rows.only(in_group), max(budget, int(length * (1 + MIN_ROOM))))
+        pieces = pieces_of(policy, rows.only(in_group), budget)
         prefix = None
         if len(pieces) > 1 and length >= MIN_PROMPT:
             images = policy.encode(rows.images_of(pieces[0]))
@@ -54,6 +54,12 @@ def split_groups(policy: Policy, rows: Rows, budget: int) -> Iterator[list[Micro
         yield [MicroBatch(picked, prefix=prefix) for picked in pieces]
         if prefix is not None:
             prefix.finish()
+
+
+def pieces_of(policy: Policy, group: Rows, budget: int) -> list[Tensor]:
+    """Split the live rows of one group."""
+    prompt_length = int(group.prompt_length[group.batch.live].max())
+    return policy.micro_batches(group, max(budget, int(prompt_length * (1 + MIN_ROOM))))
 
 
 def split_by_group(policy: Policy, rows: Rows, budget: int) -> tuple[list[Tensor], Rows]:

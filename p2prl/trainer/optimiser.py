@@ -9,7 +9,7 @@ where it may be off by one unit in the last place.
 
 import hashlib
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ from torch.optim.adamw import adamw
 
 from p2prl.errors import LearnerError
 from p2prl.recipe.sections import LearnerSection
+from p2prl.trainer.bundles import GPU_VALUES, bundles, gather, norm_of, scatter
 
 Moments = dict[int, dict[str, Any]]
 """Adam's state by parameter number, under torch's names. If schedule-free, exp_avg is the `lead` of `_schedule_free`."""
@@ -28,8 +29,6 @@ EPS = 1e-8
 WARM_STEPS = 5
 SLACK = 1.01  # This factor allows for rounding.
 _NOISE_PERIOD = 65_521  # The period is a prime, so that the rows of a matrix get different residuals.
-_SLICE = 2**22  # This many values of a parameter are processed at once.
-_CPU_SLICE = 2**17  # With this many values for each thread, the passes over a slice run in its cache.
 
 
 class Rate(NamedTuple):
@@ -79,7 +78,7 @@ class Optimiser:
         noise = hashlib.shake_128(f"{self._seed} {name}".encode()).digest(2 * _NOISE_PERIOD)
         # The clamp avoids ties in rounding.
         period = torch.tensor(numpy.frombuffer(noise, "<i2"), device=self._device).clamp(min=1 - 2**15)
-        tile = period.roll(-self._offset(name)).repeat(1 + min(_SLICE, value.numel()) // _NOISE_PERIOD)
+        tile = period.roll(-self._offset(name)).repeat(1 + min(GPU_VALUES, value.numel()) // _NOISE_PERIOD)
         for part, weights in zip(residual.view(-1).split(len(tile)), value.view(-1).split(len(tile)), strict=True):
             part.copy_(tile[: len(part)] * (weights.isfinite() & (weights != 0)).to(self._device))
         return residual
@@ -168,50 +167,34 @@ class Optimiser:
 
     def second_moment_sum(self) -> float:
         """Return the mean square of recent gradients, summed over all values."""
-        chunks = (chunk for _, square in self._averages.values() for chunk in slices_of(square))
-        total = sum(chunk.sum(dtype=torch.float64).item() for chunk in chunks)
+        total = norm_of([square for _, square in self._averages.values()], 1)
         return total / (1 - self._learner.betas[1] ** self.num_steps) if self.num_steps else 0.0
 
     @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor], rate: Rate) -> None:
         """Make a step of all parameters. Where it fails half-way, the state is lost."""
-        for name, gradient in gradients.items():
-            value = self._trained[name].view(-1)
-            residual = self._residuals[name].view(-1)
-            if name not in self._averages:
-                self._averages[name] = (self._zeros(name), self._zeros(name))
-            for chunk, master, *moved in self._advance(name, gradient, rate):
-                value[chunk], residual[chunk] = _split(master)
-                for average, new in zip(self._averages[name], moved, strict=True):
-                    if average.device != new.device:
-                        average.view(-1)[chunk] = new
+        self._averages = self._averages or {name: (self._zeros(name), self._zeros(name)) for name in self._trained}
+        flat = [gradient.contiguous() for gradient in gradients.values()]
+        states = [(self._trained[name], self._residuals[name], *self._averages[name]) for name in gradients]
+        columns = list(zip(*states, strict=True))
+        for bundle in bundles(flat):
+            gradient = gather(flat, bundle)
+            value, residual, mean, square = (gather(column, bundle).to(gradient.device) for column in columns)
+            master = _join(value, residual)
+            (self._schedule_free if self._is_schedule_free else self._adamw)(master, gradient, mean, square, rate)
+            for column, new in zip(columns, (*_split(master), mean, square), strict=True):
+                scatter(column, bundle, new)
         self.num_steps += 1
 
-    def _advance(self, name: str, gradient: Tensor, rate: Rate) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
-        """Yield slices with the master and Adam's averages after the step, on the gradient's device.
-
-        Averages that lie on that device are updated in place.
-        """
+    def _adamw(self, master: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, rate: Rate) -> None:
         learner = self._learner
-        device = gradient.device
-        value = self._trained[name].detach().view(-1)
-        residual = self._residuals[name].view(-1)
-        gradient = gradient.contiguous().view(-1)
-        size = _slice_size(gradient)
-        for begin in range(0, len(value), size):
-            chunk = slice(begin, begin + size)
-            master = _join(value[chunk], residual[chunk].to(device))
-            mean, square = (average.view(-1)[chunk].to(device) for average in self._averages[name])
-            if self._is_schedule_free:
-                self._schedule_free(master, gradient[chunk], mean, square, rate)
-            else:
-                adamw(
-                    [master], [gradient[chunk]], [mean], [square], [], [torch.tensor(float(self.num_steps))],
-                    foreach=False, fused=gradient.is_cpu,
-                    amsgrad=False, beta1=learner.betas[0], beta2=learner.betas[1], lr=rate.learning_rate,
-                    weight_decay=learner.weight_decay, eps=EPS, maximize=False,
-                )  # fmt: skip
-            yield chunk, master, mean, square
+        is_fused = gradient.is_cpu or gradient.is_cuda
+        num_steps = torch.full((), float(self.num_steps), device=gradient.device if is_fused else "cpu")
+        adamw(
+            [master], [gradient], [mean], [square], [], [num_steps], foreach=False, fused=is_fused,
+            amsgrad=False, beta1=learner.betas[0], beta2=learner.betas[1], lr=rate.learning_rate,
+            weight_decay=learner.weight_decay, eps=EPS, maximize=False,
+        )  # fmt: skip
 
     def _schedule_free(self, master: Tensor, gradient: Tensor, lead: Tensor, square: Tensor, rate: Rate) -> None:
         """Make a step of Schedule-Free AdamW (Defazio et al., arXiv 2405.15682), in place.
@@ -236,15 +219,6 @@ class Optimiser:
 
     def _zeros(self, name: str) -> Tensor:
         return torch.zeros(self._trained[name].shape, device=self._device)
-
-
-def slices_of(value: Tensor) -> tuple[Tensor, ...]:
-    """Return flat views for a reduction in float64, for which a CPU first converts its whole input."""
-    return value.flatten().split(_slice_size(value)) if value.is_cpu else (value,)
-
-
-def _slice_size(value: Tensor) -> int:
-    return min(_SLICE, _CPU_SLICE * torch.get_num_threads()) if value.is_cpu else _SLICE
 
 
 def _split(master: Tensor) -> tuple[Tensor, Tensor]:

@@ -171,10 +171,9 @@ class Checkpoint(msgspec.Struct, frozen=True, tag=True):
 
 
 class EndTurn(msgspec.Struct, frozen=True, tag=True):
-    """Free the GPU's memory for the engine. With `keeps_base`, a LoRA trainer leaves the base model there."""
+    """Free the GPU's memory for the engine."""
 
     id: int
-    keeps_base: bool = False
 
 
 class TurnEnded(msgspec.Struct, frozen=True, tag=True):

@@ -88,8 +88,8 @@ class RequestServer(ABC):
                 return protocol.Shown(request.id)
             case protocol.Checkpoint():
                 return self.begin_checkpoint(request)()
-            case protocol.EndTurn(id, keeps_base):
-                self._end_turn(keeps_base=keeps_base)
+            case protocol.EndTurn(id):
+                self._end_turn()
                 return protocol.TurnEnded(id)
             case _:
                 raise LearnerError(f"the trainer can't be asked for {type(request).__name__} now")
@@ -138,7 +138,7 @@ class RequestServer(ABC):
     @abstractmethod
     def _audit(self, number: int, step: StepInput, states: Sequence[DeltaBase]) -> protocol.Audited: ...
     @abstractmethod
-    def _end_turn(self, *, keeps_base: bool) -> None: ...
+    def _end_turn(self) -> None: ...
 
 
 def is_in_vocabulary(group: Group, vocab_size: int) -> bool:

@@ -105,7 +105,9 @@ def _with_gradient(
             whole, oversized = split_by_group(policy, rows, budget)
             micro_batches = (MicroBatch(*each) for each in policy.ranks.distribute(whole))
             partial_grad = _run(policy, partial_grad, rows, micro_batches, objective, loss_of)
-            for result in backward_oversized(policy, oversized, budget, loss_of):
+            has_penalty = recipe.objective.kl_base or recipe.objective.entropy_floor  # No factor scales a penalty.
+            may_guess = bool(policy.adapters) and not has_penalty
+            for result in backward_oversized(policy, oversized, budget, loss_of, may_guess=may_guess):
                 partial_grad = with_sums(partial_grad, *result, objective)
         else:
             partial_grad = _run(policy, partial_grad, rows, own_micro_batches(policy, rows, budget), objective, loss_of)
@@ -247,7 +249,7 @@ def apply_gradient(
     if skipped or is_empty:
         rate = 0.0
     else:
-        policy.apply([value.mul_(factor / divisor) for value in partial_grad.gradient], rate)
+        policy.apply(partial_grad.gradient, rate, factor / divisor)
     used = {
         "lr": rate,
         "lr_multiplier": size.staleness,

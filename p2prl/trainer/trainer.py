@@ -35,7 +35,6 @@ from p2prl.planning.trainer import (
 )
 from p2prl.recipe import Recipe
 from p2prl.records import Hash, Version
-from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.failure import is_device_error, is_out_of_memory
 from p2prl.runtime.memory_files import held_open
@@ -43,6 +42,7 @@ from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, protocol, warm_start
 from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.collate import Rows, collate
+from p2prl.trainer.compile_probe import compile_layers, may_compile
 from p2prl.trainer.fresh_ess import measure_on_policy_ess
 from p2prl.trainer.metrics import PartialGradient, by_group, with_log_ratios
 from p2prl.trainer.model.policy import PartialStepError, Policy
@@ -93,18 +93,30 @@ class Trainer(RequestServer):
         self._optimiser_is_free.set()
         self._sum = GradientSum(policy, recipe)
         self._next_clip_note_step = 0
+        # Score norms run whole rows, with hooks on each layer.
+        self._is_compile_due = may_compile(policy) and not recipe_objective(recipe).needs_score_norms
+        self._late_notes: list[Note] = []  # The next step's reply carries these.
+        if not policy.is_offloaded:  # An engine may have the GPU until the first step.
+            self._compile()
+
+    def _compile(self) -> None:
+        if self._is_compile_due:
+            self._is_compile_due = False
+            self._late_notes += _warnings([fault] if (fault := compile_layers(self._policy)) else [])
 
     def report_progress(self, progressed: Callable[[], None]) -> None:
         """Call `progressed` before each forward pass."""
         self._policy.module.register_forward_pre_hook(lambda module, inputs: progressed())
 
-    def _end_turn(self, *, keeps_base: bool) -> None:
+    def _end_turn(self) -> None:
         """Give the GPU's memory back to the driver. torch keeps whatever is freed after this."""
         gc.collect()  # A traceback and its frames, which hold activations, may form a cycle.
-        self._policy.end_turn(keeps_base=keeps_base)
+        self._policy.end_turn()
         torch.cuda.empty_cache()
-        has_engines_copy = keeps_base and self._policy.is_offloaded
-        forbid_spilling(has_engines_copy * sum(tensor.nbytes for tensor in self._policy.bases.values()))
+
+    @property
+    def policy(self) -> Policy:
+        return self._policy
 
     @property
     def version(self) -> Version:
@@ -285,7 +297,8 @@ class Trainer(RequestServer):
             fresh_ess=result.fresh_ess,
         )
         notes = [Note(text) for text in (result.skipped, self._clip_note(result.metrics, policy.version.step)) if text]
-        return protocol.Trained(request.id, report, (*restored, *notes))
+        late, self._late_notes = self._late_notes, []
+        return protocol.Trained(request.id, report, (*late, *restored, *notes))
 
     def _step(
         self, rows: Rows, request: protocol.Train, snapshot: Path, timestamps: list[float]
@@ -371,6 +384,7 @@ class Trainer(RequestServer):
         compute = partial(compute_gradient, passes_all=passes_all)
         partial_grad = self._retry_on_oom(partial(self._within_limit, compute, rows))
         self.micro_batch_size.worked()
+        self._policy.keep_base_if_room()
         return partial_grad
 
     def _within_limit[T](self, compute: Callable[[Policy, Rows, Recipe], T], rows: Rows, recipe: Recipe) -> T:
@@ -400,6 +414,7 @@ class Trainer(RequestServer):
         # Each process probed this by itself: they load one after the other, so they could not compare then.
         if len(set(self.ranks.all_gather((self._policy.shares_prompts, self._policy.packs_sequences)))) > 1:
             self._policy.shares_prompts = False
+        self._compile()
         tokens_before = self.micro_batch_size.tokens
         while True:
             recipe = _with_micro_batches(self._recipe, min(self.ranks.all_gather(self.micro_batch_size.tokens)))

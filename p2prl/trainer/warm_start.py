@@ -69,4 +69,4 @@ def apply_clipped(policy: Policy, gradient: Gradient, rate: float) -> None:
     if not math.isfinite(norm):
         raise LearnerError("the gradient of the demonstrations is not finite; lower warm_start.learning_rate")
     factor = min(1.0, MAX_GRADIENT_NORM / norm) if norm else 1.0
-    policy.apply([value.mul_(factor) for value in gradient], rate)
+    policy.apply(gradient, rate, factor)

@@ -24,6 +24,7 @@ FOLLOWS_GRADIENTS = "the trainer then measures which rate the task bears"
 GROWTH = "learner.batch_growth"
 OPTIONS = "objective.options."
 BATCH_KEYS = ("groups_per_step", "longest_wait_s", "max_in_flight", "micro_batch_tokens")
+MICRO_BATCH_TOKENS = 8192
 SURPLUS = "learner.surplus"
 SCREENING = "learner.screening"
 FOR_CARDS = "so that these computers can learn"
@@ -170,6 +171,8 @@ def _choose_batch(draft: Draft) -> None:
         max_in_flight = learner.max_in_flight
         for key in BATCH_KEYS:
             draft.choose(f"learner.{key}", getattr(learner, key), "it suits a pretrained model")
+    if draft.facts.is_fresh and draft.recipe.learner.micro_batch_tokens < MICRO_BATCH_TOKENS:
+        draft.choose("learner.micro_batch_tokens", MICRO_BATCH_TOKENS, "it keeps a GPU busy, and a usual group whole")
     groups_per_step = draft.given.get("learner.groups_per_step")
     if isinstance(groups_per_step, int) and groups_per_step > max_in_flight:
         draft.choose("learner.max_in_flight", groups_per_step, "one worker must be able to fill your batch")

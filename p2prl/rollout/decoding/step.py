@@ -6,7 +6,6 @@ with dynamic sizes. Its rows and lengths are rounded up to a few buckets, and a 
 
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from importlib.util import find_spec
 from typing import Any, Literal
 
 import torch
@@ -15,7 +14,6 @@ from torch.nn.functional import scaled_dot_product_attention
 
 from p2prl.models.packed_attention import AttentionLayer, as_bias, causal_mask, packed_logits
 from p2prl.rollout.decoding.decoder import to_device
-from p2prl.runtime.installer import has_compiler
 
 Layers = dict[int, list[Tensor]]  # keys and values [slots, heads, max_length, head_dim], by layer
 MIN_ROWS = 8
@@ -59,12 +57,6 @@ def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor
         return output.flatten(1, 2)
 
     return packed_logits(module, tokens, positions, slots, attention)
-
-
-def can_compile(device: torch.device) -> bool:
-    """Whether compiling is possible and pays. On a CPU, matrix products take most of a step's time."""
-    # Triton builds its launchers with the C compiler.
-    return device.type == "cuda" and find_spec("triton") is not None and has_compiler()
 
 
 def can_capture(module: Any, device: torch.device) -> bool:

@@ -25,6 +25,8 @@ from p2prl.models.quantised import NF4, QuantisedWeight
 from p2prl.trainer.model.layers import needs_weight_grad, upcast_weight
 from p2prl.trainer.parallel.ranks import copy_into, is_sharded
 
+TENSOR_CORE_STEP = 8  # A GPU's fast products want sizes that are multiples of this.
+
 
 @dataclass
 class Adapter:
@@ -107,18 +109,22 @@ class _Merged(torch.autograd.Function):
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         value, a, b = ctx.saved_tensors
         grad_output = grad_outputs[0]
-        down = (grad_output @ b.to(grad_output.dtype)).flatten(0, -2) * ctx.scale  # s B^T g
+        rank = len(a)
+        if padding := 0 if a.is_cpu else -rank % TENSOR_CORE_STEP:
+            a, b = nn.functional.pad(a, (0, 0, 0, padding)), nn.functional.pad(b, (0, padding))
+        rows = grad_output.flatten(0, -2)
+        down = rows @ (ctx.scale * b).to(rows.dtype)  # s B^T g
         grad_value = None
         if ctx.needs_input_grad[0]:
-            matrix = ctx.layer.matrix(is_merged=ctx.is_merged).to(grad_output.dtype)
-            rows = grad_output.flatten(0, -2)
-            product = rows @ matrix if ctx.is_merged else (down @ a.to(down.dtype)).addmm_(rows, matrix)
+            matrix = ctx.layer.matrix(is_merged=ctx.is_merged).to(rows.dtype)
+            product = rows @ matrix if ctx.is_merged else (down @ a.to(rows.dtype)).addmm_(rows, matrix)
             grad_value = product.view_as(value).to(value.dtype)
         if not needs_weight_grad(ctx, 3):
             return grad_value, None, None, None, None, None
-        up = (value.to(grad_output.dtype) @ a.to(grad_output.dtype).t()).flatten(0, -2) * ctx.scale  # s A a
-        grad_a = down.t() @ value.to(grad_output.dtype).flatten(0, -2)
-        grad_b = grad_output.flatten(0, -2).t() @ up
+        inputs = value.to(rows.dtype).flatten(0, -2)
+        up = inputs @ (ctx.scale * a).to(rows.dtype).t()  # s A a
+        grad_a = (down.t() @ inputs)[:rank]
+        grad_b = (rows.t() @ up)[:, :rank]
         return grad_value, None, None, grad_a.to(a.dtype), grad_b.to(b.dtype), None
 
 

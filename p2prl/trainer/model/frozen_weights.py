@@ -35,17 +35,9 @@ class FrozenWeights:
 
         self._replace(on_device)
 
-    def release(self, *, keeps_base: bool) -> None:
-        """End a turn. With `keeps_base`, the device has the base model afterwards, so that later turns upload nothing."""
-
-        def at_rest(name: str, tensor: Tensor) -> Tensor:
-            if keeps_base and name not in self._bases:
-                return tensor
-            return self._in_ram[name] if name in self._in_ram else tensor.cpu()
-
-        self._replace(at_rest)
-        torch.cuda.empty_cache()  # A copy that lay within a freed block would keep all of that block reserved.
-        self.place_bases(on_device=keeps_base)
+    def release(self) -> None:
+        """End a turn."""
+        self._replace(lambda name, tensor: self._in_ram[name] if name in self._in_ram else tensor.cpu())
 
     @property
     def absent_base_bytes(self) -> int:

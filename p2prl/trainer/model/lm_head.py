@@ -2,7 +2,8 @@
 
 Log-probs and entropies are float32 whatever the model computes in, as in the engines. Hidden states in bfloat16 are
 multiplied on a GPU's tensor cores. Otherwise the layer's weight is converted to float32, one tile at a time. The logits
-of as many tokens as fit are kept for the backward pass, which computes the others again.
+of as many tokens as fit are kept for the backward pass, which computes the others again. A frozen layer on tensor cores
+needs neither: its forward pass computes each token's gradient too.
 
 Log-probs are of logits / temperature. A soft cap, as Gemma's, is applied to each chunk. A model that scales its logits
 scales the hidden states instead. One that changes them in any other way runs in full, with all logits in memory at once.
@@ -16,8 +17,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2prl.models.compiling import Fused, can_compile
 from p2prl.models.tensor_cores import float32_product, has_tensor_cores
-from p2prl.planning.trainer import GPU_TILE, MAX_LOGITS
+from p2prl.planning.trainer import FUSED_LOGITS, GPU_TILE, MAX_LOGITS
 from p2prl.trainer.model.layers import gradient_buffer, needs_weight_grad
 
 CPU_TILE = 2**19  # A tile of this many values stays in the CPU's cache.
@@ -74,6 +76,9 @@ class LmHead:
             all_logp = torch.log_softmax(hidden.float() / tokens.temperature[:, None], -1)
             return all_logp.gather(1, tokens.ids[:, None]).squeeze(1), _entropy(all_logp.detach())
         weight = self.layer.weight
+        is_on_tensor_cores = hidden.dtype == weight.dtype == torch.bfloat16 and has_tensor_cores(hidden.device.type)
+        if is_on_tensor_cores and not weight.requires_grad and can_compile(hidden.device):
+            return FrozenLogprobs.apply(hidden, weight, tokens.ids, tokens.temperature, self._cap)
         logp, entropy, logsumexp = _Logprobs.apply(hidden, weight, tokens.ids, tokens.temperature, self._cap)
         if self.on_use is not None and weight.requires_grad:
             self.on_use(LmHeadInputs(weight, hidden.detach().float(), logsumexp, tokens, self._cap))
@@ -201,6 +206,48 @@ class _Logprobs(torch.autograd.Function):
                 if grad_weight is not None:
                     _add_product(grad_weight[tile], grad_logits.t(), states[chunk])
         return None if grad_hidden is None else grad_hidden.to(hidden.dtype), returned, None, None, None
+
+
+class FrozenLogprobs(torch.autograd.Function):
+    """A log-prob's gradient by its hidden state is (onehot - probabilities) @ W, so one vector for each token is kept."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, hidden: Tensor, weight: Tensor, ids: Tensor, temperature: Tensor, cap: float | None
+    ) -> tuple[Tensor, Tensor]:
+        num_chunks = -(-len(ids) * len(weight) // FUSED_LOGITS)
+        logps, entropies, slopes = [], [], []
+        for states, *given in zip(*(each.tensor_split(num_chunks) for each in (hidden, ids, temperature)), strict=True):
+            logp, entropy, grad_products = _softmax(float32_product(states, weight.t()), *given, cap, weight.dtype)
+            logps.append(logp)
+            entropies.append(entropy)
+            if ctx.needs_input_grad[0]:
+                slopes.append(grad_products @ weight)
+            del grad_products
+        ctx.save_for_backward(torch.cat(slopes) if slopes else None)
+        entropy = torch.cat(entropies)
+        ctx.mark_non_differentiable(entropy)
+        return torch.cat(logps), entropy
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
+        (slopes,) = ctx.saved_tensors
+        return (grad_outputs[0][:, None] * slopes).to(slopes.dtype), None, None, None, None
+
+
+@Fused
+def _softmax(
+    products: Tensor, ids: Tensor, temperature: Tensor, cap: float | None, dtype: torch.dtype
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the log-probs [n] of `ids`, the entropies [n], and the log-probs' gradients by the layer's products [n, V]."""
+    squashed = (products / cap).tanh() if cap else None
+    logits = (products if squashed is None else squashed * cap) / temperature[:, None]
+    all_logp = logits.log_softmax(-1)
+    probabilities = all_logp.exp()
+    is_sampled = torch.arange(products.shape[1], device=ids.device) == ids[:, None]
+    gradient = (is_sampled.float() - probabilities) / temperature[:, None]
+    gradient = gradient if squashed is None else gradient * (1 - squashed.square())
+    return all_logp.gather(1, ids[:, None])[:, 0], -(probabilities * all_logp).sum(-1), gradient.to(dtype)
 
 
 def _as_factor(hidden: Tensor) -> Tensor:

@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +36,7 @@ from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Hash, Version
 from p2prl.runtime.accelerator import cpu_dtypes
+from p2prl.trainer.bundles import norm_of
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.model.adapters import Adapter, adapt, load_adapters, read_adapters
 from p2prl.trainer.model.fast_path_checks import load_for_training, why_no_packing, why_no_prompt_sharing
@@ -44,7 +44,7 @@ from p2prl.trainer.model.frozen_weights import FrozenWeights
 from p2prl.trainer.model.images import TrainerImages
 from p2prl.trainer.model.layers import can_checkpoint, checkpoint_layers
 from p2prl.trainer.model.lm_head import LmHead
-from p2prl.trainer.optimiser import EPS, Moments, Optimiser, PartialStepError, Rate, slices_of
+from p2prl.trainer.optimiser import EPS, Moments, Optimiser, PartialStepError, Rate
 from p2prl.trainer.packing import SharedPrefix, packed_states
 from p2prl.trainer.parallel.fsdp import Shards
 from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, copy_into
@@ -144,6 +144,7 @@ class Policy:
         self._home = self.device  # The weights and the optimiser's state lie there between steps.
         self._stays = False
         self._has_filled_device = False
+        self._keeps_base: bool | None = None  # The first gradient decides this.
         # Whether the weights wait in the host's memory, while an engine uses the GPU.
         self.is_offloaded = self.device.type != self.work_device.type
         self._frozen = None
@@ -300,31 +301,49 @@ class Policy:
         if self._frozen is not None:
             self._frozen.place_bases(on_device=True)
 
+    def keep_base_if_room(self) -> None:
+        """Put LoRA's base model on a GPU that the policy never leaves, so that no merge has to upload it.
+
+        Call this after a gradient. torch still holds that one's memory, so it counts as taken.
+        """
+        if self._keeps_base is not None or self._frozen is None or self.is_offloaded or self.ranks.count > 1:
+            return
+        has_room = (
+            self.device.type != "cuda" or torch.cuda.mem_get_info()[0] >= self._frozen.absent_base_bytes + SPARE_BYTES
+        )
+        self._keeps_base = has_room and self._frozen.absent_base_bytes > 0
+        self._frozen.place_bases(on_device=self._keeps_base)
+
     def make_room(self) -> bool:
-        """Take off the compute device what `stay` has put there beside the weights. Return whether there was anything."""
-        if not self._has_filled_device:
-            return False
+        """Take off the compute device what only saves time there. Return whether there was anything."""
+        had_extras = self._has_filled_device or bool(self._keeps_base)
+        self._keeps_base = False
+        if had_extras:
+            self._remove_extras()
+        return had_extras
+
+    def _remove_extras(self) -> None:
         self._has_filled_device = False
         self.optimiser.move_to(self._home)
         if self._frozen is not None:
-            self._frozen.place_bases(on_device=False)
-        return True
+            self._frozen.place_bases(on_device=bool(self._keeps_base))
 
     def leave(self) -> None:
         """Undo `stay`."""
-        self.make_room()
+        if self._has_filled_device:
+            self._remove_extras()
         if self._stays and self.is_offloaded:
             self._move(self._home)
         self._stays = False
 
-    def end_turn(self, *, keeps_base: bool) -> None:
-        """Take the frozen weights off a shared GPU. `keeps_base`: leave a copy of the base model on the GPU."""
+    def end_turn(self) -> None:
+        """Take the frozen weights off a shared GPU."""
         self.leave()
         if self.images is not None:
             self.images.leave_device()
         if self._frozen is not None:
             self._is_merge_due |= self.is_offloaded
-            self._frozen.release(keeps_base=keeps_base)
+            self._frozen.release()
 
     def _move(self, device: torch.device) -> None:
         (self._halves if self.adapters else self.module).to(device)
@@ -397,26 +416,26 @@ class Policy:
     ) -> Tensor:
         """Return the inputs of `head` that predict the tokens at (rows[n], positions[n]) of ids [B, T].
 
-        All rows have the same prompt if it has `images`. A `prefix` has run them already.
+        All rows have the same prompt if it has `images`. A `prefix` has run them already. The arguments may be on the host.
         """
+        device = self.device
         encoded = None if prefix else self.encode(images)
         with self.computing():
             if self.shares_prompts and self.packs_sequences:
                 if encoded:
                     first = ids[0].tolist()
                     prefix = SharedPrefix(
-                        self.module, first[: encoded.end_in(first)], ids.device, encoded, is_detached=False
+                        self.module, first[: encoded.end_in(first)], device, encoded, is_detached=False
                     )
                 states = packed_states(self.module, ids, rows, positions, prefix)
             elif encoded:
-                wanted = torch.arange(int(positions.min()) - 1, int(positions.max()), device=ids.device)
-                states, _ = forward_with_images(self.module, ids[:, : wanted[-1] + 1], encoded, logits_to_keep=wanted)
-                states = states[rows, positions - 1 - wanted[0]]
+                wanted = torch.arange(int(positions.min()) - 1, int(positions.max()))
+                inputs = ids[:, : int(positions.max())].to(device)
+                states, _ = forward_with_images(self.module, inputs, encoded, logits_to_keep=wanted.to(device))
+                states = states[rows, positions - int(positions.min())]
             else:
-                states = self._padded_states(ids, rows, positions)
-        uses_tensor_cores = (
-            self.compute == "bfloat16" and self.head.layer is not None and has_tensor_cores(ids.device.type)
-        )
+                states = self._padded_states(ids.to(device), rows.to(device), positions.to(device))
+        uses_tensor_cores = self.compute == "bfloat16" and self.head.layer is not None and has_tensor_cores(device.type)
         return states.bfloat16() if uses_tensor_cores else states
 
     def _padded_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
@@ -447,18 +466,15 @@ class Policy:
 
     def gradient_norm(self, gradient: Gradient) -> float:
         """Return the norm of the whole gradient, of which each rank has a part."""
-        slices = chain.from_iterable(map(slices_of, gradient))
-        norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in slices]
-        return math.hypot(*self.ranks.all_gather(math.hypot(*norms)))
+        return math.hypot(*self.ranks.all_gather(norm_of(gradient)))
 
     def gradient_l1(self, gradient: Gradient) -> float:
         """Like `gradient_norm`, for the sum of absolute values."""
-        slices = chain.from_iterable(map(slices_of, gradient))
-        norms = [torch.linalg.vector_norm(value, 1, dtype=torch.float64).item() for value in slices]
-        return sum(self.ranks.all_gather(sum(norms)))
+        return sum(self.ranks.all_gather(norm_of(gradient, 1)))
 
-    def apply(self, gradient: Gradient, learning_rate: float) -> None:
-        """Make one optimiser step of the master weights with this learning rate, and round them."""
+    def apply(self, gradient: Gradient, learning_rate: float, factor: float = 1.0) -> None:
+        """Make one optimiser step of the master weights, and round them. The gradient is scaled by `factor` in place."""
+        torch._foreach_mul_(gradient, factor)
         rate = Rate(learning_rate, self.version.step)
         gradients = dict(zip(self._trained, gradient, strict=True))
         try:

@@ -5,7 +5,6 @@ A file that is refused leaves the sum as it was. The tensors lie where the polic
 
 import math
 from dataclasses import replace
-from itertools import chain
 from pathlib import Path
 from statistics import fmean
 
@@ -14,10 +13,10 @@ import torch
 from p2prl.errors import BadRecord
 from p2prl.recipe import Recipe
 from p2prl.step_records import StepInput
+from p2prl.trainer.bundles import norm_of
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.metrics import PartialGradient, merge
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.optimiser import slices_of
 from p2prl.trainer.parallel import compression, partials
 from p2prl.trainer.server import BadPartials
 from p2prl.trainer.step import signal_of
@@ -47,7 +46,7 @@ class GradientSum:
         few groups alone, whose noise Adam would scale up to a full step.
         """
         learner = self._recipe.learner
-        norm = math.hypot(*map(_norm, chain.from_iterable(map(slices_of, own.gradient))))
+        norm = norm_of(own.gradient)
         dense_l1 = self._policy.gradient_l1(own.gradient) if self._estimates_l1 else 0.0
         if learner.part_share < 1 and 0 < norm < math.inf:
             own = replace(own, gradient=[value.contiguous() for value in own.gradient])
@@ -69,7 +68,7 @@ class GradientSum:
             runs = [*partials.decode(data, begins[-1], self._recipe)] if theirs.num_completions else []
         except BadRecord as error:
             raise BadPartials({0: str(error)}) from None
-        norm = math.hypot(*(_norm(torch.from_numpy(run.values)) for run in runs))
+        norm = norm_of([torch.from_numpy(run.values) for run in runs])
         if norm <= max_norm:
             self._gradient = self._gradient or [policy.shards.zeros(value) for value in policy.trained]
             compression.add_runs(runs, self._gradient, begins)
@@ -95,7 +94,3 @@ class GradientSum:
         ratios = tuple((self._num_groups + group, value) for group, value in added.log_ratios)
         self._metrics = merge([self._metrics, replace(added, gradient=[], log_ratios=ratios)])
         self._num_groups += len(unit.groups)
-
-
-def _norm(values: torch.Tensor) -> float:
-    return torch.linalg.vector_norm(values, dtype=torch.float64).item()

@@ -1,7 +1,6 @@
 """A trainer that shares its GPU gives all of the memory back, at the end of every kind of turn."""
 
 import gc
-import itertools
 from unittest.mock import patch
 
 import pytest
@@ -90,12 +89,12 @@ def step_for(policy, length=3):
     return step_run.step_of(policy, torch.arange(8).view(2, 4), completions, -torch.ones(completions.shape))
 
 
-def shared_adapter_step(folder, offloads, keeps_base):
+def shared_adapter_step(folder, offloads):
     """Return the report of a checked, shared step, and where the base lay in each of the leader's merges."""
     policy, leader = adapter_trainer(folder, offloads)
     _, member = adapter_trainer(folder, offloads)
     report = leader.handle(train_request(0, step_for(policy), folder)).report
-    leader.handle(protocol.EndTurn(0, keeps_base))
+    leader.handle(protocol.EndTurn(0))
     member.handle(protocol.Follow(0, report.path, report.version))
     step = step_for(policy)
     own, theirs = (unit_of(step, [name]) for name in step.group_ids)
@@ -111,15 +110,17 @@ def shared_adapter_step(folder, offloads, keeps_base):
     report = leader.handle(train_request(0, step, folder, is_summed=True)).report
     assert report.metrics["grad_norm"] > 0
     leader.handle(protocol.EndTurn(0))
-    assert adapter.base.is_cpu and all(weight.is_cpu == offloads for weight in policy.module.parameters())
+    assert adapter.base.is_cpu == offloads
+    assert policy.make_room() != offloads and adapter.base.is_cpu and not policy.make_room()
+    assert all(weight.is_cpu == offloads for weight in policy.module.parameters())
     return (report.version, report.log_ratios), merges
 
 
 def test_a_shared_step_merges_once_on_the_gpu_and_has_one_result_wherever_the_base_lies(gpu, tmp_path):
     results = set()
-    for offloads, keeps_base in itertools.product((False, True), repeat=2):
-        result, merges = gpu.submit(shared_adapter_step, tmp_path, offloads, keeps_base).result()
-        assert merges == [(pretended_gpu.NAME if keeps_base else "cpu", pretended_gpu.NAME)]
+    for offloads in (False, True):
+        result, merges = gpu.submit(shared_adapter_step, tmp_path, offloads).result()
+        assert merges == [("cpu" if offloads else pretended_gpu.NAME, pretended_gpu.NAME)]
         results.add(result)
     assert len(results) == 1
 

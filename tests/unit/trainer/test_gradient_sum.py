@@ -43,7 +43,7 @@ def applied(trainer, request):
     """Return a step's report, and the gradient that the optimiser got."""
     seen = []
     apply = trainer._policy.apply
-    trainer._policy.apply = lambda gradient, rate: (seen.extend(map(torch.clone, gradient)), apply(gradient, rate))
+    trainer._policy.apply = lambda gradient, *rest: (apply(gradient, *rest), seen.extend(map(torch.clone, gradient)))
     return trainer.handle(request).report, seen
 
 

@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.recipe.sections import LearnerSection
-from p2prl.trainer import optimiser
 from p2prl.trainer.optimiser import Optimiser, Rate, _join, _split
 
 LEARNER = LearnerSection(learning_rate=1e-3, weight_decay=0.1)
@@ -28,7 +27,7 @@ def make(dtype: torch.dtype, learner: LearnerSection = LEARNER) -> tuple[dict[st
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_steps_are_those_of_torch(monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype) -> None:
-    monkeypatch.setattr(optimiser, "_SLICE", 8)
+    monkeypatch.setattr("p2prl.trainer.bundles.GPU_VALUES", 8)
     trained, mine = make(dtype)
     masters = {name: value.detach().float().clone().requires_grad_() for name, value in trained.items()}
     theirs = torch.optim.AdamW(masters.values(), lr=1e-3, betas=LEARNER.betas, weight_decay=0.1)
@@ -47,7 +46,7 @@ def test_steps_are_those_of_torch(monkeypatch: pytest.MonkeyPatch, dtype: torch.
 def test_schedule_free_steps_are_those_of_the_papers_three_sequences(
     monkeypatch: pytest.MonkeyPatch, first: int
 ) -> None:
-    monkeypatch.setattr(optimiser, "_SLICE", 8)
+    monkeypatch.setattr("p2prl.trainer.bundles.GPU_VALUES", 8)
     trained, mine = make(torch.bfloat16, FREE)
     fast = mean = between = trained["matrix"].detach().double()
     square = torch.zeros_like(fast)

@@ -37,7 +37,7 @@ def test_a_first_master_weight_rounds_to_its_parameter(value):
 
 
 def test_shards_start_as_the_whole_does(monkeypatch):
-    monkeypatch.setattr(optimiser, "_SLICE", 8)
+    monkeypatch.setattr(optimiser, "GPU_VALUES", 8)
     trained = {"w": torch.ones(500, 500)}
     shards = []
     for number in range(3):
