@@ -73,6 +73,27 @@ def test_extras_that_came_with_others_are_not_installed_again(checkout: Path) ->
     assert set_up(checkout, "tasks", NO_NETWORK="1").returncode == 1
 
 
+def test_an_nvidia_card_gets_vllm_without_a_question(checkout: Path) -> None:
+    with_uv(checkout)
+    script(checkout / "tools/nvidia-smi", "echo GPU 0")
+    assert set_up(checkout, "tasks").returncode == 0 and stamps(checkout) == {".p2prl-tasks", ".p2prl-vllm"}
+
+
+def test_a_card_works_on_where_vllm_cannot_be_installed(checkout: Path) -> None:
+    with_uv(checkout)
+    script(checkout / "tools/nvidia-smi", "echo GPU 0")
+    script(checkout / "python", 'case "$*" in *vllm*) exit 3 ;; esac')
+    first, second = set_up(checkout, "tasks"), set_up(checkout, "tasks")
+    assert first.returncode == 0 and "--install vllm" in first.stderr and stamps(checkout) == {".p2prl-tasks"}
+    assert (second.returncode, second.stderr) == (0, "")
+
+
+def test_a_driver_without_a_card_gets_no_vllm(checkout: Path) -> None:
+    with_uv(checkout)
+    script(checkout / "tools/nvidia-smi", "exit 6")
+    assert set_up(checkout, "tasks").returncode == 0 and stamps(checkout) == {".p2prl-tasks"}
+
+
 def test_without_a_python_uv_is_asked_for_one(checkout: Path) -> None:
     with_uv(checkout)
     assert set_up(checkout, "tasks").returncode == 0 and "--python 3.14" in (checkout / "asked").read_text()

@@ -106,9 +106,11 @@ def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: boo
         return Check(name="gpu", message="no GPU of NVIDIA or AMD is visible, so the CPU generates and trains")
     gpu = report.gpus[0]
     if not has_compiler:
-        loss = "vLLM can't start" if has_vllm else "generating is slower"
+        loss = "vLLM can't start" if has_vllm else "generating and training are slower"
         text = f"{gpu.name}; {loss} without a C compiler and Python's headers"
         return warn(text, "On Debian and Ubuntu: sudo apt install gcc python3-dev")
+    if not has_vllm and report.build.startswith("CUDA"):
+        return warn(f"{gpu.name}; vLLM is not installed, so generating is slower", install_command("vllm"))
     if not gpu.fuses_attention:
         text = f"{gpu.name}; torch has no fused attention for it, so it is slower and takes more memory than planned"
         return warn(text, f"The RX 7000 and 9000 series have it, unless {AMD_ATTENTION} is 0")

@@ -89,7 +89,6 @@ def run(
     Without it, the node continues the recipe that it ran last. At its first start, it
     shows the public swarms that are online, and you choose one. The variable P2PRL_INVITE can stand for RECIPE.
     """
-    from p2prl.cli.node.vllm_offer import offer_vllm
     from p2prl.cli.swarm.join import set_up
     from p2prl.network.addresses import check
     from p2prl.node.storage.disk import check_room
@@ -110,11 +109,8 @@ def run(
     overrides += tuple(f"{key}={value}" for key, value in options.items() if value)
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
-    is_first_run = not home.last_recipe.exists()
     with contextlib.nullcontext() if parent_pipe is None else _ending_with_parent(parent_pipe, home):
         setup = set_up(home, recipe or "", overrides, may_ask=not yes, is_confirmed=yes, ipfs=ipfs)
-    if is_first_run and not setup.recipe.is_outdated:
-        offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
     if setup.recipe.warm_start.hash:
         from p2prl.operations.inputs.renewal import warn_of_edited_demonstrations
 

@@ -34,6 +34,12 @@ def test_a_missing_compiler_matters_without_vllm_too(monkeypatch) -> None:
     assert "slower" in assess_gpu(query_gpus(), "nvidia", has_vllm=False, has_compiler=False).message
 
 
+def test_an_nvidia_card_without_vllm_is_told_how_to_get_it(monkeypatch) -> None:
+    pretend_cards(monkeypatch, RTX_4090)
+    found = assess_gpu(query_gpus(), "nvidia", has_vllm=False, has_compiler=True)
+    assert found.level == "warn" and "--install vllm" in found.fix
+
+
 def test_an_amd_card_without_fused_attention_is_named(monkeypatch) -> None:
     pretend_cards(
         monkeypatch, RTX_4090._replace(name="RX 7800")
