@@ -23,6 +23,7 @@ from p2prl.rollout import messages
 from p2prl.rollout.engine_process import NICENESS, Server, make_engine, prepare_plan
 from p2prl.rollout.vllm import process
 from p2prl.rollout.vllm.engine import completion_seed
+from p2prl.rollout.vllm.settings import sampling_params
 
 
 class Round(msgspec.Struct, frozen=True, tag=True):
@@ -62,7 +63,9 @@ class BareVllmServer(process.Server):
             return await super().reply(request)
 
         async def count(name: str, prompt: Tokens, seed: int) -> int:
-            return sum([len(part.token_ids) async for part in self.engine.parts(name, prompt, request.sampling, seed)])
+            params = sampling_params(request.sampling, seed, len(prompt), self.engine._stop_ids)
+            outputs = self.engine._llm.generate({"prompt_token_ids": list(prompt)}, params, request_id=name)
+            return sum([len(output.outputs[0].token_ids) async for output in outputs])
 
         started = time.monotonic()
         counts = [

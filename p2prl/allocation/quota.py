@@ -106,6 +106,20 @@ def leaders_quota(quota: Quota, learner: LearnerSection, num_missing: int) -> fl
     return 0.0 if quota.leader_rests else max(share, num_missing)
 
 
+def overlapping_quota(learner: LearnerSection, num_waiting: int, num_missing: int) -> float:
+    """Return the groups in flight of a lone leader whose GPU generates while it trains. So many wait for the trainer.
+
+    A GPU takes hardly longer for a token of several batches than of one. So it samples as many groups as a worker may, as
+    long as the trainer keeps up. A recipe without a surplus keeps its `max_in_flight`.
+    """
+    batch_size = learner.groups_per_step
+    if learner.max_surplus == 1:
+        return max(learner.max_in_flight, num_missing)
+    is_trainer_behind = num_waiting > 2 * batch_size  # One batch is in training, and one is ready.
+    num_sampled = min(learner.max_quota(), batch_size * learner.max_age / 4)
+    return max(0 if is_trainer_behind else num_sampled + min(num_waiting, batch_size), num_missing)
+
+
 def on_probation(quota: float, num_checked: int) -> float:
     """Return the groups in flight of a new key that audits must prove.
 

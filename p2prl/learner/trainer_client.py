@@ -132,9 +132,9 @@ class TrainerClient:
             self._log_notes(reply.notes)
         return reply
 
-    async def _end_turn(self, keeps_base: bool) -> None:
+    async def _end_turn(self) -> None:
         if self._has_started_on_gpu and self.alive:
-            await self.request(lambda number: protocol.EndTurn(number, keeps_base))
+            await self.request(protocol.EndTurn)
 
     def _log_notes(self, notes: tuple[protocol.Note, ...]) -> None:
         log = self._context.log

@@ -74,12 +74,11 @@ class Loops:
         vocab_size: int | None,
         probe: Callable[[str], Awaitable[Hello | None]],
         on_fatal: Callable[[P2prlError], None],
-        has_gpu: bool = False,
+        takes_turns: bool = False,
         *,
         needs_consent: Callable[[Recipe, Recipe], str],
-        kept_bytes: int = 0,
     ) -> None:
-        """`kept_bytes` is that of the machine's plan."""
+        """`takes_turns`: whether the machine has a GPU without room for both engine and trainer."""
         self._stores = stores
         self._ports = ports
         self._threads = threads
@@ -87,8 +86,8 @@ class Loops:
         context = stores.context
         versions = stores.versions
         # `offers_to_learn`: it may become the leader. `offers_to_help`: it may join the committee.
-        trains = has_gpu and (context.offers_to_learn or context.offers_to_help)
-        self._gpu_lock = GpuLock(trains and context.generates, kept_bytes if trains else 0, self._warn_of_uploads)
+        trains = context.offers_to_learn or context.offers_to_help
+        self._gpu_lock = GpuLock(takes_turns and trains and context.generates)
         self.supervisor = Supervisor(context.clock, context.log)
         self.records = RecordExchange(context, stores.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(context, stores.peers, self.records, on_fatal)
@@ -245,10 +244,6 @@ class Loops:
             best = BestExchange(*shared, curves, evaluator.best, self.follower.weights, self._recovery)
             self.supervisor.start("best", best.run)
             self.supervisor.start("best_offers", best.prepare_offers)
-
-    def _warn_of_uploads(self, error: P2prlError) -> None:
-        event = "after a failure, the base model no longer stays on the GPU, so versions take a little longer"
-        self._stores.context.log.warning(event, why=str(error)[:200])
 
     async def _check_network(self) -> None:
         """Raises PreflightFailed when the bootstraps are in another swarm, unless that may be a successor of ours."""

@@ -151,7 +151,7 @@ class Node:
         self._is_hurried = False  # whether it was told to stop twice
         self.failure: P2prlError | None = None
         threads = child_threads(self._context.config)
-        has_gpu = accelerator_bytes() > 0
+        takes_turns = accelerator_bytes() > 0 and not (plan and plan.is_side_by_side)
         self.plan = plan
         ports, children = make_children(stores.context, plan, child_log, self._on_death)
         self._throttle = Throttle(stores.context.pause, children)
@@ -163,9 +163,8 @@ class Node:
             vocab_size,
             self._probe,
             self._on_fatal,
-            has_gpu,
+            takes_turns,
             needs_consent=needs_consent,
-            kept_bytes=plan.kept_bytes if plan else 0,
         )
         self._status = StatusLoop(stores, self.loops, plan)
         self._storage = StorageKeeper(stores.context, stores.versions)

@@ -36,6 +36,7 @@ ROWS = (64, 512)  # bounds of the completions that the transformers engine asks 
 LONG_PROMPT = 4096  # A copy of the base model always leaves the cache room for a group with a prompt of this length.
 STATE_COPIES = 2  # vLLM keeps so many of each recurrent state.
 STATE_ROOM = 1.5  # transformers keeps one, and needs room to compute a layer's next.
+MAX_FLOAT32_HEAD = 128
 FALLBACK = "int8"  # where the usual precision is too large
 
 
@@ -48,7 +49,7 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     allows.
 
     `may_keep_base`: whether to keep a copy of a LoRA recipe's base model on the GPU. That happens if the cache still holds
-    `num_groups` groups, beside the `trainer_bytes` that a trainer then keeps there too.
+    `num_groups` groups.
     """
 
     engine: str = AUTO
@@ -62,7 +63,6 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     precisions: tuple[str, ...] = (*WIDE, FALLBACK)
     may_keep_base: bool = False
     num_groups: int = 1
-    trainer_bytes: int = 0
     image_tokens: int = 0  # A prompt's image takes these tokens, and the tower's activations these bytes.
     image_bytes: int = 0
 
@@ -104,6 +104,11 @@ class Model(msgspec.Struct, frozen=True):
     cache_values: int = 0  # A token has so many keys and values, where they were counted.
     repeated_values: int = 0  # A padded batch copies so many of them at once, when it repeats a layer's for each head.
     state_bytes: int = 0  # Each sequence has recurrent states of this size.
+
+    @property
+    def needs_bfloat16(self) -> bool:
+        """Whether vLLM's kernels need it. In float32, large heads overflow shared memory, and recurrent layers refuse."""
+        return self.head_dim > MAX_FLOAT32_HEAD or self.state_bytes > 0
 
     def position_bytes(self, dtype: str, *, may_pad: bool = False) -> int:
         """Return the bytes of one token's keys and values."""
@@ -226,6 +231,13 @@ def _obstacle(kind: EngineKind, dtype: str, wish: Wish, machine: Machine, model:
         return f"{kind.name} can't generate in {dtype}; set rollout.engine = transformers"
     if kind.needs_native_dtype and dtype not in machine.dtypes:
         return f"{kind.name} can't generate in {dtype} on this GPU, which is too old for it; set rollout.dtype = auto"
+    if (
+        kind.needs_native_dtype
+        and machine.device == "cuda"
+        and "bfloat16" not in machine.dtypes
+        and model.needs_bfloat16
+    ):
+        return f"{kind.name} can't run this model on a GPU without bfloat16; set rollout.engine = transformers"
     if kind.on and dtype not in wish.precisions:
         return f"this recipe takes no rollouts sampled in {dtype}; set rollout.dtype to {' or '.join(wish.precisions)}"
     return ""
@@ -237,7 +249,7 @@ def _fit(
     """Size the KV cache for the free memory; None if not even one group fits."""
     needs = kind.on[machine.device]
     device = machine.device
-    copied = model.num_shared if kind.copies_shared else 0  # it stores tied embeddings twice
+    copied = model.num_shared if needs.copies_shared else 0  # it stores tied embeddings twice
     weights_bytes = (model.weights_bytes(dtype) + int(copied * PRECISIONS[dtype])) // num_gpus
     share_bytes = int(SHARE[device] * machine.free_bytes)
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes - wish.image_bytes
@@ -246,8 +258,7 @@ def _fit(
     state_tokens = math.ceil(state_bytes / max(1, num_gpus * position_bytes))
     group_states = wish.group_size * state_tokens
     base_bytes = _base_bytes(kind, wish, model, usable, position_bytes) if device == "cuda" and num_gpus == 1 else 0
-    if base_bytes:
-        usable -= base_bytes + wish.trainer_bytes
+    usable -= base_bytes
     device_limit = MAX_BATCH_TOKENS[device] + max(wish.group_size, ROWS[0]) * state_tokens
     # A limit may stem from a passing shortage, and must never keep the engine from starting.
     min_tokens = _min_batch_tokens(wish, model.max_positions, needs.block) + group_states
@@ -288,7 +299,7 @@ def _base_bytes(kind: EngineKind, wish: Wish, model: Model, usable: int, positio
     base_bytes = model.weights_bytes("bfloat16")
     length = max(wish.num_groups * wish.min_context, wish.max_new_tokens + LONG_PROMPT)
     batch_bytes = wish.group_size * (length * position_bytes + wish.num_groups * STATE_COPIES * model.state_bytes)
-    fits = base_bytes + wish.trainer_bytes + batch_bytes <= usable
+    fits = base_bytes + batch_bytes <= usable
     return base_bytes if wish.may_keep_base and kind.name in BUILT_IN and fits else 0
 
 

@@ -1,7 +1,7 @@
 """Plan what a machine can do for a recipe: its roles, the memory of engine and learner, times, disk and traffic.
 
-On a GPU, engine and learner alternate, so each may fill it; the learner's state is offloaded to RAM in between. With LoRA,
-each keeps a copy of the base model there if that leaves enough room. On a CPU both are in memory at once.
+Engine and learner work side by side on a GPU with room for both. Otherwise they take turns, so each may fill it; the
+learner's state is offloaded to RAM in between. On a CPU both are in memory at once.
 
 Times are estimated from a GPU's published peak figures, so trust only their order of magnitude.
 A version is the weights after one training step. Several learners (a committee) may share a step's gradient; only their
@@ -23,7 +23,18 @@ from p2prl.engines import GIB, TRANSFORMERS, WIDE, installed
 from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
 from p2prl.planning import transfers
-from p2prl.planning.engine import IDLE_GPU_SHARE, MIN_PROMPT, Machine, Model, Plan, Wish, decide, saturating_rows
+from p2prl.planning.engine import (
+    IDLE_GPU_SHARE,
+    LONG_PROMPT,
+    MIN_PROMPT,
+    SHARE,
+    Machine,
+    Model,
+    Plan,
+    Wish,
+    decide,
+    saturating_rows,
+)
 from p2prl.planning.hardware import free_memory, model_of
 from p2prl.planning.images import image_cost
 from p2prl.planning.resources import child_threads, delta_share, min_free_bytes, torchrun_world_size
@@ -34,7 +45,6 @@ from p2prl.planning.trainer import (
     checkpointed_tokens,
     fastest_tokens,
     learner_memory_use,
-    model_bytes,
     needs_norms,
     num_trained,
     runs_split_groups_twice,
@@ -167,7 +177,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     gradient_bytes: int = 0  # that a member uploads for a shared step; 0 without a committee
     optimiser_s: float = 0.0  # the part of `learn_s` from the gradient to the snapshot of the new weights
     adds_checkpointing: bool = False  # Completions of full length need gradient checkpointing on this GPU.
-    kept_bytes: int = 0  # The trainer keeps a base model of this size on the GPU, beside the engine's.
+    is_side_by_side: bool = False  # Engine and trainer both stay on the GPU.
     moved_bytes: int = 0  # So much crosses between RAM and GPU when engine and trainer take one turn each.
     load_s: float = 0.0  # the part of `turn_s` in which the engine loads a version
     is_unsure: bool = False  # The model's memory could not be counted exactly.
@@ -236,11 +246,11 @@ def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
     shape = msgspec.structs.replace(shape, is_quantised=shape.is_quantised and supports_nf4)
     plan = make_plan(recipe, shape, hardware, wish)
     idle_bytes = int(IDLE_GPU_SHARE * hardware.machine.total_bytes)
-    if idle_bytes <= hardware.machine.free_bytes:
+    if idle_bytes <= hardware.machine.free_bytes or plan.is_side_by_side:
         return plan
     # These limits hold until the node restarts. Engine and trainer cope with a passing shortage by themselves.
-    idle = make_plan(recipe, shape, hardware.with_free(idle_bytes), wish)
-    return msgspec.structs.replace(plan, pass_limit=idle.pass_limit, kept_bytes=idle.kept_bytes)
+    idle = make_plan(recipe, shape, hardware.with_free(idle_bytes), wish, takes_turns=True)
+    return msgspec.structs.replace(plan, pass_limit=idle.pass_limit)
 
 
 def apply_plan(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
@@ -268,8 +278,10 @@ def spare_ram(plan: MachinePlan, role: str) -> int:
     return max(0, plan.hardware.ram_bytes - plan.ram_bytes(role))
 
 
-def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | None = None) -> MachinePlan:
-    """Plan for any hardware. `wish`: the engine settings that the node's config asks for."""
+def make_plan(
+    recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | None = None, *, takes_turns: bool = False
+) -> MachinePlan:
+    """Plan for any hardware. `wish`: the engine settings of the node's config. `takes_turns`: even where both would fit."""
     image = image_cost(recipe.model.images)
     wish = msgspec.structs.replace(
         wish or Wish(),
@@ -303,21 +315,26 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     only_helps = bool(fit.why_not) and recipe.learner.committee > 1 and not as_member.why_not
     if only_helps:
         fit = as_member
-    kept_bytes = 0
-    if recipe.learner.training == "lora" and hardware.machine.device == "cuda":
-        engine, fit, kept_bytes = _keep_base(recipe, shape, hardware, wish, engine, fit)
+    is_side_by_side = False
+    if hardware.machine.device == "cuda" and not no_engine:
+        wish = msgspec.structs.replace(wish, may_keep_base=recipe.learner.training == "lora")
+        if fit.why_not:
+            engine, _ = _fit_engine(wish, model, hardware)
+        elif not takes_turns and not only_helps and (both := _side_by_side(recipe, shape, hardware, wish, engine)):
+            engine, engine_limit, fit = both
+            is_side_by_side = True
     trained = num_trained(shape, recipe.learner)
     version_bytes = WEIGHT_BYTES * trained
     moved_bytes = 0
     turn_s = load_s = 0.0
     if fit.offloaded.total:
         loaded_bytes = transfers.engine_bytes(shape, recipe.learner, engine)
-        moved_bytes = loaded_bytes + transfers.trainer_bytes(shape, recipe.learner, keeps_base=bool(kept_bytes))
+        moved_bytes = loaded_bytes + transfers.trainer_bytes(shape, recipe.learner)
         merge_s = transfers.merge_s(shape, recipe.learner, hardware.speed.bytes_per_s)
         load_s = loaded_bytes / BUS_BYTES + merge_s
         # With a KL penalty, the base model runs too.
         num_extra = int(recipe.learner.training == "lora" and bool(recipe.objective.kl_base))
-        moved_bytes += 0 if kept_bytes or shape.is_quantised else num_extra * WEIGHT_BYTES * shape.num_in_layers
+        moved_bytes += 0 if shape.is_quantised else num_extra * WEIGHT_BYTES * shape.num_in_layers
         turn_s = moved_bytes / BUS_BYTES + (1 if shape.is_quantised else 2 + num_extra) * merge_s
     as_run = _with_learner(recipe, gradient_checkpointing=True) if fit.checkpointed else recipe
     learn_s = 0.0 if fit.why_not else _learn_s(as_run, shape, hardware, fit.tokens) + turn_s
@@ -360,7 +377,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         learner_ram_bytes=_learner_ram(recipe, shape, hardware, fit.memory, fit.offloaded, leads=not only_helps),
         daily_download_bytes=int(86400 / version_s * delta_bytes),
         adds_checkpointing=bool(fit.checkpointed),
-        kept_bytes=kept_bytes,
+        is_side_by_side=is_side_by_side,
         moved_bytes=moved_bytes,
         load_s=load_s,
         is_unsure=shape.is_unsure,
@@ -371,20 +388,32 @@ def _with_learner(recipe: Recipe, **values: object) -> Recipe:
     return recipe.model_copy(update={"learner": recipe.learner.model_copy(update=values)})
 
 
-def _keep_base(
-    recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish, engine: Plan, fit: LearnerFit
-) -> tuple[Plan, LearnerFit, int]:
-    """Return the plans with copies of the base model on the GPU and the size of the trainer's, unless they slow the work."""
-    kept_bytes = 0 if fit.why_not else model_bytes(shape, recipe.learner)
-    wish = msgspec.structs.replace(wish, may_keep_base=True, trainer_bytes=kept_bytes)
-    keeping, _ = _fit_engine(wish, model_of(shape), hardware)
-    if fit.why_not:
-        return keeping, fit, 0
-    beside = _fit_learner(recipe, shape, hardware, keeping)
-    splits_groups = beside.limit < min(fit.limit, _usual_tokens(recipe) / recipe.learner.groups_per_step)
-    if not keeping.base_bytes or beside.why_not or splits_groups or hardware.num_gpus > 1:
-        return engine, fit, 0
-    return keeping, beside, kept_bytes
+def _side_by_side(
+    recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish, alone: Plan
+) -> tuple[Plan, int, LearnerFit] | None:
+    """Return the engine's plan, its limit and the trainer's plan on one GPU; None if either would be slower than `alone`.
+
+    The trainer gets at most half of the memory, and must hold a usual group. The engine's cache must hold a batch. Each
+    keeps a copy of LoRA's base model if that fits too.
+    """
+    free_bytes = hardware.machine.free_bytes
+    group_tokens = min(
+        _best_micro_batch(recipe, shape, hardware), _usual_tokens(recipe) / recipe.learner.groups_per_step
+    )
+    for copy_bytes in (WEIGHT_BYTES * shape.num_in_layers * (wish.may_keep_base and not shape.is_quantised), 0):
+        fit = _fit_learner(recipe, shape, hardware.with_free(free_bytes // 2 - copy_bytes), Plan())
+        if fit.why_not or fit.checkpointed or fit.limit < group_tokens or hardware.num_gpus > 1:
+            continue
+        fit = fit._replace(memory=msgspec.structs.replace(fit.memory, weights=fit.memory.weights + copy_bytes))
+        limit = min(wish.max_bytes or free_bytes, int(SHARE["cuda"] * (free_bytes - fit.memory.total)))
+        engine, _ = _fit_engine(msgspec.structs.replace(wish, max_bytes=limit), model_of(shape), hardware)
+        holds_batch = engine.batch_tokens >= wish.num_groups * wish.group_size * (
+            wish.min_context + engine.state_tokens
+        )
+        holds_prompts = engine.context >= min(alone.context, wish.max_new_tokens + LONG_PROMPT)
+        if (engine.engine, engine.dtype) == (alone.engine, alone.dtype) and holds_batch and holds_prompts:
+            return engine, limit, fit
+    return None
 
 
 def _fit_engine(wish: Wish, model: Model, hardware: Hardware) -> tuple[Plan, str]:
@@ -433,8 +462,9 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     takes_turns = device != "cpu" and engine_bytes > 0
     available_bytes = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
     if engine_bytes:
-        # An engine that sleeps leaves its context on the GPU, and any copy of the base model.
-        available_bytes -= other + engine.base_bytes if takes_turns else engine_bytes
+        available_bytes -= (
+            other if takes_turns else engine_bytes
+        )  # An engine that sleeps leaves its context on the GPU.
     min_tokens = _min_micro_batch(recipe, shape)
     tokens = best = _best_micro_batch(recipe, shape, hardware)
     num_gpus = hardware.num_gpus
@@ -442,7 +472,6 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     if tokens > saturating and learner_memory_use(shape, learner, tokens).total > GROWTH_SHARE * available_bytes:
         tokens = saturating
     sum_bytes = _sum_bytes(recipe, shape) // num_gpus if leads and not takes_turns else 0
-    copy_bytes = WEIGHT_BYTES * shape.num_in_layers if engine.base_bytes and not shape.is_quantised else 0
     may_checkpoint = device == "cuda" and not learner.gradient_checkpointing
     at_work_bytes = image_cost(recipe.model.images).trainer_bytes(shape, learner.compute)
     checkpointing = learner.model_copy(update={"gradient_checkpointing": True})
@@ -454,7 +483,7 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
             needed = max(needed, memory_use(checkpointing, checkpointed), key=lambda each: each.total)
         optimiser = 0 if takes_turns else needed.optimiser
         use = msgspec.structs.replace(
-            needed, weights=needed.weights + copy_bytes + at_work_bytes, optimiser=optimiser, other=other + sum_bytes
+            needed, weights=needed.weights + at_work_bytes, optimiser=optimiser, other=other + sum_bytes
         )
         floor = MIN_MICRO_BATCH if may_checkpoint and tokens <= min_tokens else min_tokens
         if use.total <= available_bytes or tokens == floor:

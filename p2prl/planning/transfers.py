@@ -1,10 +1,8 @@
 """Count the bytes that cross between RAM and a GPU in a step, and estimate the time of that and of merging. Pure.
 
-In full training, weights and optimiser wait in RAM between turns, so a step moves 14 times the model's size. With LoRA,
-a base model that is resident on the GPU is not moved. For Qwen3 1.7B on 24 GB, it is resident up to about 450 tokens a
-completion. Audits, checks, shared steps and `objective.kl_base` can add further uploads of the base model.
-
-`bin/bench fake-gpu` compares these counts with those of the real code.
+Engine and trainer take turns on a GPU that has no room for both. In full training, weights and optimiser then wait in RAM,
+so a step moves 14 times the model's size. With LoRA, each of the two uploads the base model. Audits, checks, shared steps
+and `objective.kl_base` can add further uploads.
 """
 
 from p2prl.models.shape import Shape
@@ -30,12 +28,12 @@ def engine_bytes(shape: Shape, learner: LearnerSection, engine: Plan) -> int:
     return WEIGHT_BYTES * (num_trained(shape, learner) + is_base_uploaded * shape.size)
 
 
-def trainer_bytes(shape: Shape, learner: LearnerSection, *, keeps_base: bool, is_shared: bool = False) -> int:
+def trainer_bytes(shape: Shape, learner: LearnerSection, *, is_shared: bool = False) -> int:
     """Return the bytes of a turn. A step that `is_shared` has two requests, between which its gradient lies in RAM."""
     is_lora = learner.training == "lora"
     value_bytes = ADAPTER_BYTES if is_lora else WEIGHT_BYTES
     round_trips = value_bytes + OPTIMISER_BYTES + is_shared * (value_bytes + GRADIENT_BYTES)
-    uploaded = model_bytes(shape, learner) if is_lora and not keeps_base else 0
+    uploaded = model_bytes(shape, learner) if is_lora else 0
     return uploaded + (2 * round_trips + value_bytes) * num_trained(shape, learner)
 
 

@@ -18,7 +18,6 @@ from typing import IO, Any, NamedTuple, Protocol
 import msgspec
 
 from p2prl.config import NodeConfig
-from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.engines import AUTO, BUILT_IN, TRANSFORMERS, installed
 from p2prl.errors import ConfigError, P2prlError
@@ -112,7 +111,7 @@ class EngineClient:
         self.plan = Plan()  # The process chooses its engine, precision and memory budget.
         self.ready = messages.Ready("")
         self.sleeps = False  # This is true if `sleep` will be called.
-        self.gpu_lock: GpuLock | None = None  # Only a node has one, and loads enough versions to keep the base model.
+        self.is_in_node = False  # Only a node loads enough versions to keep the base model.
         self.is_asleep = False
         self._choice = _Choice(config.rollout.engine)  # The next start uses this choice.
         self._before_shortage: _Choice | None = None
@@ -152,12 +151,8 @@ class EngineClient:
             self._choice = self._before_shortage or self._choice
             self._before_shortage = None
             self._shortage.restarted(_now())
-        lock = self.gpu_lock
-        if lock is not None:
-            await lock.empty_trainer()  # The engine must plan with all of the memory.
-        may_keep_base = lock is not None and lock.may_keep_base and self._choice.may_keep_base
-        if not self.sleeps:  # Beside a trainer, the machine's plan has already asked this.
-            may_keep_base &= recipe.learner.training == "lora"
+        lora = lora_of(recipe)
+        may_keep_base = self.is_in_node and not self.sleeps and lora is not None
         image = image_cost(recipe.model.images)
         setup = self._setup = messages.Setup(
             source=recipe.model.source,
@@ -167,7 +162,7 @@ class EngineClient:
             threads=self._threads,
             engine=self._choice.engine,
             compiles=self._choice.compiles,
-            lora=lora_of(recipe),
+            lora=lora,
             images=recipe.model.image_settings,
             image_tokens=image.num_tokens,
             image_bytes=image.activation_bytes,
@@ -182,9 +177,8 @@ class EngineClient:
             dictated=recipe.sampling.is_verifiable,
             precisions=recipe.sampling.precisions,
             splits=config.gpus == "all",  # This allows tensor parallelism.
-            may_keep_base=may_keep_base,
+            may_keep_base=may_keep_base and self._choice.may_keep_base,
             num_groups=recipe.learner.groups_per_step,
-            trainer_bytes=lock.kept_bytes if lock else 0,
         )
         try:
             self.ready = await self._child.start(setup, timeout_s=START_TIMEOUT_S)
@@ -204,7 +198,7 @@ class EngineClient:
 
     async def load(self, weights: Path, version: Version) -> None:
         """Switch to other weights; rollouts in flight go on under them. Raises ConfigError if no engine passes the probe."""
-        may_restart = self.gpu_lock is None  # A node's loop does that itself, once it has ended its batches.
+        may_restart = not self.is_in_node  # A node's loop does that itself, once it has ended its batches.
         if self.has_fallen_back and not may_restart:
             raise P2prlError("the engine must start again after its failure")
         faults: dict[str, P2prlError] = {}  # The keys are the engines' names.
@@ -277,10 +271,6 @@ class EngineClient:
             elif has_died:
                 self._fall_back(error)
             raise
-
-    def give_up_base(self, error: P2prlError) -> None:
-        """Take a failure of the trainer, after which the next start keeps no copy of the base model."""
-        self._fall_back(error, blames_base=True)
 
     def _fall_back(self, error: P2prlError, *, blames_base: bool = False) -> bool:
         """Leave out the failed process's fast path from the next start on, and return whether it had one."""

@@ -24,6 +24,7 @@ from p2prl.allocation.quota import (
     cap_from_versions,
     leaders_quota,
     on_probation,
+    overlapping_quota,
     when_called,
 )
 from p2prl.allocation.sampling_limits import Grant, Limit, groups_to_begin
@@ -34,7 +35,7 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
-from p2prl.errors import EngineError, P2prlError
+from p2prl.errors import P2prlError
 from p2prl.evaluation.loops.evaluator import EvaluationJob, Evaluator
 from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.evaluation.results import Score
@@ -89,7 +90,7 @@ class RolloutLoop:
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
         self._gpu_lock = gpu_lock
         self._engine.sleeps = gpu_lock.shared
-        self._engine.gpu_lock = gpu_lock
+        self._engine.is_in_node = True
         self._expects_turn = False  # The trainer's last turn made no version, so it probably served a committee.
         self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip, self._on_lost)
         self._held_out = HeldOutScorer(context, self._sampler, environment, evaluator)
@@ -229,8 +230,14 @@ class RolloutLoop:
         if self.is_generating or self._engine.version is None:
             return False
         if self._leadership.leads:
-            return self._leadership.quota().leader_rests
+            return self._leadership.quota().leader_rests and not self._overlaps_steps
         return self._groups.outbox.is_on_duty is False
+
+    @property
+    def _overlaps_steps(self) -> bool:
+        """Whether this node leads alone, on a GPU that generates while it trains."""
+        is_alone = self._leadership.leads and self._leadership.num_members == 1
+        return is_alone and self._engine.on_gpu and not self._gpu_lock.shared
 
     @property
     def _catches_up(self) -> bool:
@@ -277,6 +284,8 @@ class RolloutLoop:
     def _proven_quota(self, quota: Quota) -> float:
         leadership = self._leadership
         learner = self._context.recipe.learner
+        if self._overlaps_steps:
+            return overlapping_quota(learner, len(self._groups.own_waiting()), self._num_to_fill_in())
         if leadership.leads or not leadership.leader:
             rests = leadership.leads and quota.leader_rests
             return leaders_quota(quota._replace(leader_rests=rests), learner, self._num_to_fill_in())
@@ -331,9 +340,7 @@ class RolloutLoop:
                 if not self._engine.is_asleep:
                     await self._engine.sleep()
                 head = self._versions.head
-                if failure := await self._gpu_lock.yield_to_trainer(has_base=bool(self._engine.plan.base_bytes)):
-                    self._engine.give_up_base(failure)
-                    raise EngineError(f"the trainer needs the engine's memory: {failure}")
+                await self._gpu_lock.yield_to_trainer()
                 self._expects_turn = self._versions.head == head and not self._leadership.leads
                 if self._rests:
                     continue

@@ -21,9 +21,11 @@ import torch
 import transformers
 from torch import Tensor
 
+from p2prl.engines import WIDE
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.attention import keep_attention_fused
+from p2prl.models.compiling import can_compile
 from p2prl.models.images.processor import ImageProcessor
 from p2prl.models.images.tower import ImageTower
 from p2prl.models.load import load_mapped, load_module, prepare
@@ -38,7 +40,7 @@ from p2prl.rollout.decoding.padded import PaddedDecoder
 from p2prl.rollout.decoding.requests import PendingGroup, Request, Room, num_joining, pending_groups
 from p2prl.rollout.decoding.sampling import sample
 from p2prl.rollout.decoding.slots import SlotDecoder
-from p2prl.rollout.decoding.step import MIN_LENGTH, CompiledStep, can_capture, can_compile
+from p2prl.rollout.decoding.step import MIN_LENGTH, CompiledStep, can_capture
 from p2prl.rollout.engine import (
     MAX_VERSIONS,
     Between,
@@ -172,6 +174,7 @@ class TransformersEngine(Engine):
         """Offer the current shortcuts and then the slower CONFIGURATIONS, until the probe calls `keep_configuration`."""
         original = self._shortcuts
         self._is_probing = True
+        self._batch.drop_cache()
         yield ""
         self._weights.unpack()
         fallbacks = [each for each in CONFIGURATIONS if each.slots or self._tower is None]  # Only slots take images.
@@ -196,16 +199,16 @@ class TransformersEngine(Engine):
             self._weights.load(weights, version.step)
         except (BadRecord, StoreError) as error:
             raise EngineError(f"can't load {version}: {error}") from error
-        self._drop_caches()
+        self._drop_caches(keeps_graphs=self._weights.precision in WIDE)  # Quantised weights do not change in place.
         trim_heap()
         if version != self.version:  # The waiting requests' prompts were chosen for the previous version.
             self._waiting = []
         self.version = version
 
-    def _drop_caches(self) -> None:
+    def _drop_caches(self, *, keeps_graphs: bool = False) -> None:
         """Forget what was computed from the weights."""
         vars(self._head).pop(FLOAT32_WEIGHT, None)
-        self._batch.drop_cache()
+        self._batch.drop_cache(keeps_graphs=keeps_graphs)
         if self._device.type == "mps":  # The trainer computes in the same memory.
             torch.mps.empty_cache()
 
@@ -288,7 +291,9 @@ class TransformersEngine(Engine):
         for group in [group for group in self._running if all(row.is_finished for row in group.rows)]:
             group.finish()
             self._running.remove(group)
-        if not batch.rows:
+        if not batch.rows and self._shortcuts.compiles and not self._is_probing:
+            batch.drop_cache(keeps_graphs=True)
+        elif not batch.rows:
             self._batch = RunningBatch()
         elif not self._shortcuts.caches:
             batch.drop_cache()

@@ -195,16 +195,13 @@ def nvidia_smi() -> str | None:
     return shutil.which("nvidia-smi") or shutil.which(ROOT / "usr/lib/wsl/lib/nvidia-smi")
 
 
-def forbid_spilling(others_bytes: int = 0) -> None:
-    """Bound torch's memory on the current GPU in WSL. Its driver spills into RAM instead of failing, which is very slow.
-
-    `others_bytes` is what the node's other process keeps on the GPU.
-    """
+def forbid_spilling() -> None:
+    """Bound torch's memory on the current GPU in WSL. Its driver spills into RAM instead of failing, which is very slow."""
     import torch
 
     if wsl_version() and torch.cuda.is_available():
         total_bytes = torch.cuda.mem_get_info()[1]
-        torch.cuda.set_per_process_memory_fraction(max(0.5, 1 - (WINDOWS_BYTES + others_bytes) / total_bytes))
+        torch.cuda.set_per_process_memory_fraction(max(0.5, 1 - WINDOWS_BYTES / total_bytes))
 
 
 def _first_line(error: BaseException) -> str:

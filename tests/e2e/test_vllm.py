@@ -9,6 +9,7 @@ import numpy as np
 import psutil
 import pytest
 import torch
+from transformers import DynamicCache
 
 from p2prl.errors import P2prlError
 from p2prl.groups.prompt_assignment import Numbers
@@ -29,7 +30,7 @@ from tests import tiny_model
 pytestmark = [pytest.mark.slow, pytest.mark.needs("vllm"), pytest.mark.timeout(900)]
 PATIENCE_S = 300.0  # on two cores that have other work too
 LONGEST = 900  # two loads come before its end, whatever else the machine does
-PROMPTS = tuple(tuple(range(5, 5 + length)) for length in (3, 40, 17))
+PROMPTS = tuple(tuple(range(5, 5 + length)) for length in (3, 140, 17))
 MANY_PROMPTS = tuple(tuple(5 + (7 * row + place) % 240 for place in range(250)) for row in range(16))
 SHORT, LONG = Sampling(1.0, 1.0, 0, 8), Sampling(0.8, 1.0, 0, LONGEST)
 LORA = Lora(2, 4.0, ("q_proj", "up_proj"), random_residuals=True)
@@ -166,7 +167,26 @@ def adapted(engine: Engine, path: Path, step: int) -> torch.nn.Module:
     return module
 
 
-async def draw_over_loads(engine: Engine, paths: dict[Version, Path]) -> list[messages.Generated]:
+def check_with_kept_cache(
+    modules: dict[Version, torch.nn.Module], generated: messages.Generated, sampling: Sampling
+) -> None:
+    """Each token's log-prob is that of its version, which attends to keys and values that earlier versions made."""
+    for prompt, group in zip(PROMPTS, generated.completions, strict=True):
+        for answer in group:
+            ids, cache, parts = torch.tensor([[*prompt, *answer.token_ids]]), DynamicCache(), []
+            end = len(prompt) - 1
+            for part in answer.segments:
+                begin, end = cache.get_seq_length(), end + part.num_tokens
+                with torch.no_grad():
+                    logits = modules[generated.versions[part.version]](input_ids=ids[:, begin:end], cache=cache).logits
+                parts.append(filtered_logprobs(logits[0, -part.num_tokens :], sampling))
+            expected = torch.cat(parts).gather(1, ids[0, len(prompt) :, None])[:, 0].numpy()
+            np.testing.assert_allclose(np.frombuffer(answer.logprobs, "<f4"), expected, atol=5e-3, rtol=0)
+
+
+async def draw_over_loads(
+    engine: Engine, paths: dict[Version, Path], *, sleeps: bool = True
+) -> list[messages.Generated]:
     """Answers to LONG that begin under the first version, while the others are loaded, the last after a sleep.
 
     On a CPU vLLM keeps its memory in its sleep, but stops and wakes its scheduler as on a GPU.
@@ -178,7 +198,9 @@ async def draw_over_loads(engine: Engine, paths: dict[Version, Path]) -> list[me
         await asyncio.sleep(0)  # what was asked for is on its way; a load waits until each answer of it has begun
         if version == later[-1]:
             await engine.draw(later[-2], 2, SHORT, PROMPTS[:1])  # so that the long ones have tokens of that version
-            assert isinstance(await engine.child.request(messages.Sleep, timeout_s=PATIENCE_S), messages.Asleep)
+            assert not sleeps or isinstance(
+                await engine.child.request(messages.Sleep, timeout_s=PATIENCE_S), messages.Asleep
+            )
         await engine.load(paths[version], version)
     used, found = set[Version](), []
     for generated in await asyncio.gather(*drawing):
@@ -314,6 +336,7 @@ def takes_all_of_vllm_with_it_when_killed(engine: Engine, wait_gone) -> None:
 
 
 async def test_adapters_change_in_mid_answer(model: Path, tmp_path: Path) -> None:
+    """Nobody audits these completions, so they keep their cache. A new request with the same prompt does not get it."""
     engine = Engine(model, LORA)
     base = Version(0, 0, engine.files.hash)
     paths = {base: engine.files.weights} | {Version(1, step, bytes(32)): tmp_path / f"{step}" for step in (1, 2)}
@@ -321,8 +344,8 @@ async def test_adapters_change_in_mid_answer(model: Path, tmp_path: Path) -> Non
     modules |= {version: adapted(engine, paths[version], version.step) for version in paths if version != base}
     await engine.child.start(engine.setup, timeout_s=600)
     try:
-        for generated in await draw_over_loads(engine, paths):
-            check(modules, generated, LONG)
+        for generated in await draw_over_loads(engine, paths, sleeps=False):
+            check_with_kept_cache(modules, generated, LONG)
         with pytest.raises(P2prlError, match="of another recipe"):
             await engine.load(engine.files.weights, Version(1, 3, bytes(32)))
         generated = await engine.draw(Version(1, 2, bytes(32)), 4, SHORT)

@@ -215,9 +215,8 @@ class Life:
             None,
             self._probe,
             self._on_fatal,
-            pace.has_gpu,
+            pace.has_gpu and not pace.is_side_by_side,
             needs_consent=lambda *_: "",
-            kept_bytes=pace.kept_bytes,
         )
         if pace.encode_s:
             self._slow_down_publishing(pace.encode_s)

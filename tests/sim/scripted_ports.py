@@ -156,13 +156,14 @@ class Gpu:
     """Belongs to one node. A learner that steps while the engine is awake would run out of memory."""
 
     engine_awake = False
+    holds_both = False
 
 
 class EngineScript:
     def __init__(self, setup: drawing.Setup, pace: Pace, gpu: Gpu, engine: ScriptedEngine | None = None) -> None:
         self._engine, self._pace, self._gpu = engine or ScriptedEngine(), pace, gpu
-        gpu.engine_awake = pace.has_gpu
-        base_bytes = pace.kept_bytes if pace.has_gpu and setup.may_keep_base else 0
+        gpu.engine_awake, gpu.holds_both = pace.has_gpu, pace.is_side_by_side
+        base_bytes = 10**9 * setup.may_keep_base
         self.notice = drawing.Planned(Plan(self._engine.name, "cuda", base_bytes=base_bytes)) if pace.has_gpu else None
         self.start_s = pace.engine_start_s
         self._free_at = 0.0
@@ -277,6 +278,7 @@ class LearnerScript(RequestServer):
         if (
             isinstance(request, learning.Train | learning.Add | learning.Compute | learning.Imitate)
             and self._gpu.engine_awake
+            and not self._gpu.holds_both
         ):
             raise P2prlError("the engine has the GPU")
         if isinstance(request, learning.Checkpoint):  # later requests run beside it
@@ -362,7 +364,7 @@ class LearnerScript(RequestServer):
         evidence = (self._evidence(group, missing.keys().isdisjoint(group.versions)) for group in step.groups)
         return learning.Audited(number, tuple(evidence), tuple(missing))
 
-    def _end_turn(self, *, keeps_base: bool) -> None:
+    def _end_turn(self) -> None:
         """There is no memory to give back."""
 
     def _is_wrong(self, unit: StepInput) -> bool:

@@ -148,6 +148,8 @@ def plan_text(plan: MachinePlan) -> str:
             f"engine and learner take turns on the GPU, which takes about {format_duration(plan.turn_s)} a version, and "
             f"moves {size(plan.moved_bytes)} between it and the RAM"
         )
+    if plan.is_side_by_side:
+        lines.append("engine and learner both stay on the GPU, which generates while it trains")
     if plan.is_unsure:
         lines.append("these sizes are unsure: this model's memory can't be counted exactly, so it may need more")
     if engine.base_bytes:
@@ -292,7 +294,9 @@ def gpus_table(recipe: Recipe | None) -> str:
     for title, (variant, shape) in table_rows(recipe).items():
         plans = (make_plan(variant, shape, card) for card in cards.values())
         lines.append(f"| {title} | " + " | ".join(map(_cell_text, plans)) + " |")
-    return "\n".join(lines)
+    return "\n".join(
+        [*lines, "", "These assume that vLLM is installed. transformers generates where vLLM does not fit."]
+    )
 
 
 def _cell_text(plan: MachinePlan) -> str:

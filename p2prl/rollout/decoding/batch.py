@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from p2prl.rollout.decoding.decoder import CacheShape, Decoder, Heartbeat
+from p2prl.rollout.decoding.slots import SlotDecoder
 from p2prl.rollout.engine import Images, Stamps
 
 
@@ -33,9 +34,15 @@ class RunningBatch:
         self.rows: list[Row] = []
         self.shape = CacheShape(0, 0)  # The cache takes this shape when rows join next.
         self._decoder: Decoder | None = None
+        self._emptied: SlotDecoder | None = None
 
-    def drop_cache(self) -> None:
-        """Free the KV cache. The next `advance` rebuilds it with the weights that are loaded then."""
+    def drop_cache(self, *, keeps_graphs: bool = False) -> None:
+        """Forget the KV cache. The next `advance` rebuilds it with the weights that are loaded then.
+
+        With `keeps_graphs`, a compiled decoder keeps its memory, whose addresses its CUDA graphs have recorded.
+        """
+        decoder = self._decoder or self._emptied
+        self._emptied = decoder if keeps_graphs and isinstance(decoder, SlotDecoder) and decoder.is_compiled else None
         self._decoder = None
 
     def advance(
@@ -43,7 +50,11 @@ class RunningBatch:
     ) -> Tensor:
         """Feed each row its newest token, take in the `joining` rows, and return the next logits [slots, V]."""
         if self._decoder is None:
-            self._decoder = new_decoder(*self.shape)
+            if self._emptied is not None and self._emptied.shape == self.shape:
+                self._emptied.clear()
+                self._decoder = self._emptied
+            self._emptied = None  # The memory never holds two caches.
+            self._decoder = self._decoder or new_decoder(*self.shape)
             self.rows += joining
             return self._prefill(self._decoder, self.rows, heartbeat, first_slot=0)
         # Rows that shared a slot fork when they sample different tokens.

@@ -68,6 +68,21 @@ class SlotDecoder:
         self._layers: Layers = {}
         self._num_cleared = 0
 
+    @property
+    def shape(self) -> CacheShape:
+        return self._shape
+
+    @property
+    def is_compiled(self) -> bool:
+        return self._compiled is not None
+
+    def clear(self) -> None:
+        """Free all slots. Broken weights may have left values that no mask hides."""
+        self._lengths = []
+        self._shifts = []
+        for stored in self._tensors():
+            stored.zero_()
+
     def resize(self, shape: CacheShape) -> None:
         if shape == self._shape:
             return

@@ -1,16 +1,21 @@
 """Generation with vLLM: many completions at once, in processes of its own (`AsyncLLM`, no HTTP server).
 
-`admission` decides when a group begins. Weights change in mid-completion: generation is paused with its requests kept and
-the cache cleared, the weights are read in place, then generation goes on and makes keys and values again from them.
+`admission` decides when a group begins. Weights change in mid-completion: generation is paused with its requests kept, the
+weights are read in place, and generation goes on. vLLM reports which version sampled each token.
+
+Running completions keep the keys and values of the older weights, since making them again would cost more than a step's
+gradient. Their log-probs are those that they were sampled from, which is all that training needs. An audit computes a token's
+distribution from one version alone, so with verifiable sampling the cache is made again. New requests never see an old cache.
 """
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
+import msgspec
 import psutil
 from blake3 import blake3
 
@@ -23,7 +28,6 @@ from p2prl.records import Completion, Sampling, Version
 from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Images, Stamps, check_request, make_completion, numbers_of_row
 from p2prl.rollout.vllm.admission import CacheLayout, Slot, Slots, UsualLength
 from p2prl.rollout.vllm.first_error import take_first_error
-from p2prl.rollout.vllm.internals import has_queued_outputs
 from p2prl.rollout.vllm.settings import Randomness, engine_args, sampling_params
 from p2prl.rollout.vllm.weights import Folders
 from p2prl.runtime.failure import is_device_error
@@ -49,6 +53,21 @@ def max_sequences(plan: Plan) -> int:
     while plan.state_tokens and max_num_seqs * (plan.state_tokens // STATE_COPIES + MAX_PADDING) > plan.batch_tokens:
         max_num_seqs //= 2
     return max_num_seqs
+
+
+class _Sampled(NamedTuple):
+    """A completion before its request has ended. Each span is a version, and how many tokens it sampled."""
+
+    token_ids: list[int]
+    logprobs: list[float]
+    spans: list[tuple[Version, int]]
+    has_ended: bool
+
+    def stamped(self, versions: list[Version]) -> Completion:
+        stamps = Stamps(versions)
+        for span in self.spans:
+            stamps.add(*span)
+        return make_completion(self.token_ids, self.logprobs, stamps, self.has_ended)
 
 
 class VllmEngine:
@@ -81,7 +100,8 @@ class VllmEngine:
         self.context: int = llm.vllm_config.model_config.max_model_len
         self._layout = layout
         self._usual_length = UsualLength()
-        self._versions_by_request: dict[int, list[Version]] = {}
+        self._versions_by_request: dict[int, list[Version]] = {}  # These were loaded while the request ran.
+        self._num_loads = 0
         self._loading = asyncio.Lock()
         self._ended = asyncio.Event()
         self._asleep: contextlib.AsyncExitStack | None = None  # This keeps `_slots` paused during sleep.
@@ -116,6 +136,8 @@ class VllmEngine:
             raise start_failure(error, take_first_error()) from None
         cache = llm.vllm_config.cache_config
         num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # One block is vLLM's own.
+        # With sliding windows, the layers form groups that each take blocks of their own.
+        num_positions = min(num_positions, plan.batch_tokens or num_positions)
         name = f"vllm {vllm_version} {plan.device} {plan.dtype}"
         slots = Slots(num_positions, max_num_seqs)
         model = llm.model_config
@@ -147,19 +169,25 @@ class VllmEngine:
             folder = await asyncio.to_thread(self._weights, weights, version)
             if self._asleep is not None:
                 await self._llm.wake_up(["weights"])
-                await self._weights.put(self._llm, folder)
-                self.version = version
+                await self._put(folder, version)
                 await self._llm.wake_up(["kv_cache"])  # This also resumes generation.
                 await self._asleep.aclose()
                 self._asleep = None
                 return
             await self._wait_below_version_limit()
             async with self._slots.pause():
-                await self._llm.pause_generation(mode="keep", clear_cache=True)
-                await self._weights.put(self._llm, folder)
-                await self._drain_outputs()
-                self.version = version
+                await self._llm.pause_generation(mode="keep", clear_cache=self._verifiable)
+                await self._put(folder, version)
                 await self._llm.resume_generation()
+
+    async def _put(self, folder: Path, version: Version) -> None:
+        await self._weights.put(self._llm, folder)
+        await self._llm.update_weight_version(msgspec.json.encode(version).decode())
+        self.version = version
+        self._num_loads += 1
+        for versions in self._versions_by_request.values():
+            if version not in versions:
+                versions.append(version)
 
     async def sleep(self) -> None:
         """Free the GPU's memory until the next `load`. Completions in flight are kept."""
@@ -170,7 +198,6 @@ class VllmEngine:
             async with contextlib.AsyncExitStack() as stack:
                 await stack.enter_async_context(self._slots.pause())
                 await self._llm.sleep(level=2, mode="keep")  # vLLM discards its weights, and reloads them on waking.
-                await self._drain_outputs()
                 self._asleep = stack.pop_all()
 
     @property
@@ -182,14 +209,6 @@ class VllmEngine:
         while any(len(versions) >= MAX_VERSIONS for versions in self._versions_by_request.values()):
             self._ended.clear()
             await self._ended.wait()
-
-    async def _drain_outputs(self) -> None:
-        """Wait until all tokens sampled before the pause are consumed, since they get the version that is current then."""
-        before = -1
-        while before != self.num_tokens or has_queued_outputs(self._llm):
-            before = self.num_tokens
-            for _ in range(10):  # Let outputs travel from vLLM's queue through its collector to `_complete`.
-                await asyncio.sleep(0)
 
     async def generate(
         self,
@@ -216,32 +235,38 @@ class VllmEngine:
             row_randomness = [
                 numbers_of_row(numbers, row, num_completions) if numbers else completion_seed(seed, row) for row in rows
             ]
-            groups = (
+            groups = await _gather(
                 self._group(
                     f"{request_id}-{row}",
-                    versions,
+                    version,
                     prompt,
-                    self._image_inputs(prompt, images[row] if images else ()),
+                    images[row] if images else (),
                     sampling,
                     row_randomness[row * num_completions :][:num_completions],
                 )
                 for row, prompt in enumerate(prompts)
             )
-            return Drawn(await _gather(groups), tuple(versions))
+            sampling_versions = {version, *(span[0] for group in groups for each in group for span in each.spans)}
+            used = [each for each in versions if each in sampling_versions]
+            return Drawn([[each.stamped(used) for each in group] for group in groups], tuple(used))
         finally:
             del self._versions_by_request[request_id]
             self._ended.set()
 
-    def _image_inputs(self, prompt: Sequence[int], images: Images) -> dict[str, Any]:
-        """vLLM expands the placeholder of each image itself, and would expand those that it finds expanded again."""
-        if not images:
-            return {}
-        assert self._weights.processor is not None, "only a recipe with images has some"
-        return {
-            "prompt_token_ids": self._weights.processor.collapse(prompt, images),
-            "multi_modal_data": {"image": [*map(as_picture, images)]},
-            "multi_modal_uuids": {"image": [image.hash.hex() for image in images]},
-        }
+    async def _render(self, prompt: Sequence[int], images: Images) -> dict[str, Any]:
+        """Return vLLM's input for all completions of a prompt, so that its images are processed once."""
+        request: dict[str, Any] = {"prompt_token_ids": list(prompt), "cache_salt": str(self._num_loads)}
+        if images:
+            assert self._weights.processor is not None, "only a recipe with images has some"
+            request |= {  # vLLM expands each placeholder itself, and would expand those that it finds expanded again.
+                "prompt_token_ids": self._weights.processor.collapse(prompt, images),
+                "multi_modal_data": {"image": [*map(as_picture, images)]},
+                "multi_modal_uuids": {"image": [image.hash.hex() for image in images]},
+            }
+        (rendered,) = await self._llm.renderer.render_cmpl_async([request])
+        if list(rendered["prompt_token_ids"]) != list(prompt):
+            raise EngineError("vLLM gives an image other tokens than the trainer; set rollout.engine = transformers")
+        return rendered
 
     def _check_room(self, num_prompt: int, num_completions: int, sampling: Sampling) -> None:
         if num_prompt + sampling.max_new_tokens > self.context:
@@ -259,94 +284,79 @@ class VllmEngine:
     async def _group(
         self,
         name: str,
-        versions: list[Version],
+        version: Version,
         prompt: Sequence[int],
-        image_inputs: dict[str, Any],
+        images: Images,
         sampling: Sampling,
         row_randomness: Sequence[Randomness],
-    ) -> list[Completion]:
+    ) -> list[_Sampled]:
         """Return the group's completions, or none where another version was loaded before there was room."""
         positions = self._layout.positions(
             len(prompt), len(row_randomness), self._usual_length.of(sampling.max_new_tokens)
         )
         async with self._slots.take(positions, len(row_randomness)) as slot:
-            if self.version != versions[0]:
+            if self.version != version:
                 return []
-            completions = (
-                self._complete(f"{name}-{number}", versions, prompt, image_inputs, sampling, randomness, slot)
-                for number, randomness in enumerate(row_randomness)
-            )
-            group = await _gather(completions)
+            with _as_engine_errors(len(prompt)):
+                request = await self._render(prompt, images)
+                group = await _gather(
+                    self._complete(f"{name}-{number}", request, sampling, randomness, slot)
+                    for number, randomness in enumerate(row_randomness)
+                )
             self._usual_length.add([len(completion.token_ids) for completion in group], sampling.max_new_tokens)
             return group
 
     async def _complete(
-        self,
-        name: str,
-        versions: list[Version],
-        prompt: Sequence[int],
-        image_inputs: dict[str, Any],
-        sampling: Sampling,
-        randomness: Randomness,
-        slot: Slot,
-    ) -> Completion:
-        from vllm.v1.engine.exceptions import EngineDeadError, EngineGenerateError  # pyright: ignore[reportMissingImports]
-
-        stamps = Stamps(versions)
+        self, name: str, request: dict[str, Any], sampling: Sampling, randomness: Randomness, slot: Slot
+    ) -> _Sampled:
+        params = sampling_params(sampling, randomness, len(request["prompt_token_ids"]), self._stop_ids)
         token_ids = list[int]()
         logprobs = list[float]()
-        reason = None
         hit_stop_string = False
-        try:
-            async with aclosing(self.parts(name, prompt, sampling, randomness, image_inputs)) as parts:
-                async for part in parts:
-                    assert self.version is not None
-                    if part.token_ids and not token_ids:
-                        slot.started()
-                    before = len(token_ids)
-                    reason = part.finish_reason
-                    hit_stop_string = self._append_tokens(part, token_ids, logprobs)
-                    stamps.add(self.version, len(token_ids) - before)
-                    self.num_tokens += len(token_ids) - before
-                    if hit_stop_string:
-                        break
-        except EngineDeadError as error:
-            reason = f"{take_first_error()} {str(error)[:300]}".strip()
-            raise EngineDead(f"vLLM's processes ended: {reason}; what they said is in logs/children.log") from None
-        except (EngineGenerateError, ValueError) as error:
-            raise EngineError(f"vLLM can't complete a prompt of {len(prompt)} tokens: {str(error)[:300]}") from error
-        if not hit_stop_string and reason not in ("stop", "length"):
-            raise EngineError(f"vLLM ended a completion with {reason!r}; what it said is in logs/children.log")
-        return make_completion(token_ids, logprobs, stamps, hit_stop_string or token_ids[-1] in self._stop_ids)
+        part: Any = None
+        # Closing the generator ends the completion in vLLM too.
+        async with aclosing(self._llm.generate(request, params, request_id=name)) as outputs:
+            async for output in outputs:
+                part = output.outputs[0]
+                if part.token_ids and not token_ids:
+                    slot.started()
+                self.num_tokens += len(part.token_ids)
+                if not hit_stop_string and (hit_stop_string := self._append_tokens(part, token_ids, logprobs)):
+                    await self._llm.abort(name)  # A last output follows, with the versions.
+        if not hit_stop_string and part.finish_reason not in ("stop", "length"):
+            raise EngineError(
+                f"vLLM ended a completion with {part.finish_reason!r}; what it said is in logs/children.log"
+            )
+        spans = [
+            (msgspec.json.decode(span.version, type=Version), min(span.end, len(token_ids)) - span.start)
+            for span in part.weight_versions
+            if span.start < len(token_ids)
+        ]
+        return _Sampled(token_ids, logprobs, spans, hit_stop_string or token_ids[-1] in self._stop_ids)
 
     def _append_tokens(self, part: Any, token_ids: list[int], logprobs: list[float]) -> bool:
         """Append new tokens; returns whether a stop string ends the completion here, whatever vLLM sampled beyond it."""
         for token, values in zip(part.token_ids, part.logprobs, strict=True):
             token_ids.append(token)
             logprobs.append(values[token].logprob)
-            if token not in self._stop_ids and self._stops.complete(token_ids):
+            if self._stops.strings and token not in self._stop_ids and self._stops.complete(token_ids):
                 return True
         return False
 
-    async def parts(
-        self,
-        name: str,
-        prompt: Sequence[int],
-        sampling: Sampling,
-        randomness: Randomness,
-        image_inputs: Mapping[str, Any] = {},
-    ) -> AsyncGenerator[Any]:
-        """Yield one completion's tokens as vLLM samples them; closing the generator ends the completion in vLLM too."""
-        request = {"prompt_token_ids": list(prompt), **image_inputs}
-        params = sampling_params(sampling, randomness, len(prompt), self._stop_ids)
-        sampled = self._llm.generate(request, params, request_id=name)
-        async with aclosing(sampled) as outputs:
-            async for output in outputs:
-                if image_inputs and list(output.prompt_token_ids) != list(prompt):
-                    raise EngineError(
-                        "vLLM gives an image other tokens than the trainer; set rollout.engine = transformers"
-                    )
-                yield output.outputs[0]
+
+@contextlib.contextmanager
+def _as_engine_errors(num_prompt: int) -> Iterator[None]:
+    """A request that vLLM refuses fails alone."""
+    from vllm.exceptions import VLLMClientError  # pyright: ignore[reportMissingImports]
+    from vllm.v1.engine.exceptions import EngineDeadError, EngineGenerateError  # pyright: ignore[reportMissingImports]
+
+    try:
+        yield
+    except EngineDeadError as error:
+        reason = f"{take_first_error()} {str(error)[:300]}".strip()
+        raise EngineDead(f"vLLM's processes ended: {reason}; what they said is in logs/children.log") from None
+    except (EngineGenerateError, VLLMClientError, ValueError) as error:
+        raise EngineError(f"vLLM can't complete a prompt of {num_prompt} tokens: {str(error)[:300]}") from error
 
 
 def completion_seed(seed: int, number: int) -> int:

@@ -23,11 +23,6 @@ def follow_rows(states: dict[int, Any], batch_update: Any, new_state: Any) -> No
     pkgutil.resolve_name(f"{OLDER_RUNNER}.builtin:process_dict_updates")(states, batch_update, new_state)
 
 
-def has_queued_outputs(llm: Any) -> bool:
-    """Whether vLLM's core has sent tokens that no request has been given yet."""
-    return not llm.engine_core.outputs_queue.empty()
-
-
 def forget_expert_kernels(model: Any) -> None:
     """Have vLLM set up its mixture-of-experts kernels again.
 

@@ -15,6 +15,7 @@ from vllm.platforms import current_platform  # pyright: ignore[reportMissingImpo
 from p2prl.models.architecture import renamed
 from p2prl.rollout.vllm.internals import forget_expert_kernels
 from p2prl.rollout.vllm.weights import LOAD_FORMAT, version_tensors
+from p2prl.runtime.accelerator import forbid_spilling
 
 
 class Extension:
@@ -29,6 +30,7 @@ class VersionLoader(DefaultModelLoader):
     """
 
     def __init__(self, load_config: Any) -> None:
+        forbid_spilling()  # The model lives in this process.
         self._prefixes: dict[str, str] = load_config.model_loader_extra_config["prefixes"]
         self._repeated: dict[str, str] = load_config.model_loader_extra_config["repeated"]
         plain = copy.copy(load_config)

@@ -4,6 +4,7 @@ A `Load` is done at once, in mid-completion. The process ends when the daemon cl
 """
 
 import asyncio
+import gc
 import os
 import socket
 import sys
@@ -22,7 +23,7 @@ from p2prl.rollout.messages import Generate, Load, Probe, Request, Setup, Sleep,
 from p2prl.rollout.probe import NUM_COMPLETIONS, Prober
 from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
 from p2prl.rollout.vllm.first_error import keep_first_error
-from p2prl.rollout.vllm.settings import prune_compiled, set_environment
+from p2prl.rollout.vllm.settings import prune_compiled, reloads_in_place, set_environment
 from p2prl.rollout.vllm.weights import Folders, scratch_folder
 from p2prl.runtime.children import NO_MEMORY
 from p2prl.runtime.failure import kind_of
@@ -43,17 +44,15 @@ def run(
     prune_compiled(Path(setup.models_cache))
     with scratch_folder(Path(setup.models_cache), files.hash.hex()[:16]) as scratch:
         keep_first_error(scratch)
-        code = asyncio.run(
-            _run(
-                sock,
-                setup,
-                plan,
-                files,
-                Folders(files, scratch, setup.lora, keeps_base=bool(plan.base_bytes), images=setup.images),
-                server or Server,
-                requests,
-            )
+        weights = Folders(
+            files,
+            scratch,
+            setup.lora,
+            keeps_base=bool(plan.base_bytes),
+            images=setup.images,
+            unties=not reloads_in_place(plan.device),
         )
+        code = asyncio.run(_run(sock, setup, plan, files, weights, server or Server, requests))
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)  # Nothing is left to clear up, and Python takes seconds to unload vLLM's modules.
@@ -71,6 +70,7 @@ async def _run(
     stops = load_stop_strings(setup.stop, setup.source, Path(setup.models_cache), setup.stop_ids)
     # `dictated`: verifiable sampling, where each token's random number is prescribed.
     engine = VllmEngine.start(plan, setup.group_size, setup.stop_ids, stops, weights, setup.sleeps, setup.dictated)
+    gc.freeze()  # vLLM makes objects for each token, and each collection would walk through all of its modules.
     try:
         num_completions = engine.max_completions(setup.max_new_tokens)
         serving = server(engine, await AsyncPipe.open(sock, requests), num_completions)

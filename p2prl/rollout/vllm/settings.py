@@ -9,10 +9,11 @@ from typing import Any
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.planning.engine import Plan
 from p2prl.records import Sampling
-from p2prl.rollout.vllm.weights import OVERRIDES, Folders
+from p2prl.rollout.vllm.weights import Folders
 
 ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
 LOGITS_PROCESSOR = "p2prl.rollout.vllm.sampling:VerifiableSampling"
+STREAM_TOKENS = 64  # vLLM reports a completion's first token at once, and then this many at a time.
 KEPT_COMPILED = 6  # This many compiled models stay in vLLM's cache.
 Randomness = int | Numbers  # An int seeds vLLM's own sampler, and `Numbers` are for verifiable sampling.
 
@@ -29,12 +30,18 @@ def set_environment(threads: int, cache: Path, device: str) -> None:
         VLLM_LOGGING_LEVEL=os.environ.get("VLLM_LOGGING_LEVEL", "WARNING"),
         VLLM_WORKER_MULTIPROC_METHOD="spawn",
         VLLM_CPU_OMP_THREADS_BIND="nobind",
-        VLLM_RELOAD_MODE="layerwise",  # The direct reload refuses layers that repack their weights, as those of CPUs do.
+        VLLM_RELOAD_MODE="auto" if reloads_in_place(device) else "layerwise",
+        VLLM_WSL2_ENABLE_PIN_MEMORY="1",
         VLLM_CACHE_ROOT=str(cache / ".vllm"),
         VLLM_CONFIG_ROOT=str(cache / ".vllm"),
         HF_HUB_OFFLINE="1",
         OMP_NUM_THREADS=str(threads),
     )
+
+
+def reloads_in_place(device: str) -> bool:
+    """The layers of CPUs repack their weights. vLLM then makes a second copy of each layer, and loses tied weights."""
+    return device != "cpu"
 
 
 def prune_compiled(cache: Path) -> None:
@@ -56,7 +63,6 @@ def engine_args(plan: Plan, max_num_seqs: int, weights: Folders, sleeps: bool, v
 
     return AsyncEngineArgs(
         model=str(weights.first()),  # vLLM starts from the base model's folder.
-        hf_overrides=OVERRIDES,
         dtype=plan.dtype,  # pyright: ignore[reportArgumentType]
         enforce_eager=plan.device == "cpu",
         distributed_executor_backend=ONE_PROCESS if plan.num_gpus == 1 else None,
@@ -96,5 +102,6 @@ def sampling_params(sampling: Sampling, randomness: Randomness, num_prompt: int,
         logprobs=0,  # Return only the sampled token's log-prob.
         detokenize=False,
         output_kind=RequestOutputKind.DELTA,
+        stream_interval=1 if sampling.stop else STREAM_TOKENS,  # We look for stop strings ourselves.
         **options,
     )

@@ -3,9 +3,8 @@
 A file that doesn't match the model is rejected before vLLM's weights are touched.
 
 `Folders` symlinks full weights, since copying each version would write terabytes a day. vLLM's worker merges adapters as it
-reads (`version_tensors`), in the same way as the trainer, so both have identical bits. Tied weights (embeddings and output
-head) are supplied as two tensors: vLLM's in-place reload updates only the first use of a tied weight, and its CPU backend
-would keep a packed copy of the old output head.
+reads (`version_tensors`), in the same way as the trainer, so both have identical bits. On a CPU, tied weights (embeddings and
+output head) are supplied as two tensors, since vLLM would keep a packed copy of the old output head.
 """
 
 import math
@@ -33,8 +32,6 @@ from p2prl.models.tensors import map_state
 from p2prl.records import MAX_IMAGES, Version
 
 MERGE_NAME = "merge.msgpack"
-# Overrides of the model's config. The trainer's output head is float32 too.
-OVERRIDES = {"tie_word_embeddings": False, "head_dtype": "float32"}
 # vLLM's tower has a level that newer releases of transformers have dropped.
 GEMMA_TOWER = dict.fromkeys(
     ("model.vision_tower.vision_model.", "model.vision_tower."), "model.vision_tower.vision_model."
@@ -80,7 +77,7 @@ def _device() -> str:
 
 @cache
 def _kept_base(path: Path, device: str) -> dict[str, torch.Tensor]:
-    """Copy the base model to the device for good. That happens in a reload, and so outside the pools that sleep frees."""
+    """Copy the base model to the device for good."""
     torch.cuda.empty_cache()  # A copy that lay within a freed block would keep all of that block reserved.
     return {name: tensor.to(device) for name, tensor in sorted(map_state(path).items())}
 
@@ -95,7 +92,8 @@ def version_tensors(
     device = _device()
     if spec and spec.keeps_base:
         kept = _kept_base((folder / WEIGHTS_NAME).resolve(), device)
-        stored = ((name, tensor.clone()) for name, tensor in kept.items())  # A model's loader may change what it gets.
+        # A model's loader may change what it gets.
+        stored = ((name, tensor if name in spec.transposed else tensor.clone()) for name, tensor in kept.items())
     shared = {}
     for name, tensor in stored:
         if spec and name in spec.transposed:
@@ -119,10 +117,15 @@ class Folders:
         *,
         keeps_base: bool = False,
         images: Mapping[str, Any] = {},
+        unties: bool = False,
     ) -> None:
-        """`images`: the recipe's `image_settings`. With them, vLLM runs the image tower too."""
+        """`images`: the recipe's `image_settings`. With them, vLLM runs the image tower too.
+
+        `unties`: whether vLLM gets a tied weight once for each of its uses.
+        """
         assert files.folder is not None
         self._images = images
+        self._unties = unties
         self.processor = ImageProcessor(files.folder, images) if images else None
         self._keeps_base = keeps_base
         self._base = files.weights
@@ -134,9 +137,12 @@ class Folders:
     def first(self) -> Path:
         """Return the base model's folder."""
         self._scratch.mkdir(parents=True, exist_ok=True)
-        if architecture.is_multimodal(architecture.read_config(self._folder, "the base model")):
-            self._text_module.config.architectures = [type(self._text_module).__name__]
-            self._text_module.config.save_pretrained(self._scratch)
+        config = self._text_module.config
+        if not config.architectures or architecture.is_multimodal(
+            architecture.read_config(self._folder, "the base model")
+        ):
+            config.architectures = [type(self._text_module).__name__]  # vLLM would guess a wrong one.
+            config.save_pretrained(self._scratch)
         if self._images:
             write_processor_files(self._folder, self._images, self._scratch)
         for path in self._folder.iterdir():
@@ -161,9 +167,11 @@ class Folders:
             "skip_tokenizer_init": True,
         }
         return (for_images if self._images else for_text) | {
+            # The trainer's output head is float32 too.
+            "hf_overrides": {"head_dtype": "float32"} | ({"tie_word_embeddings": False} if self._unties else {}),
             "load_format": LOAD_FORMAT,
             "worker_extension_cls": "p2prl.rollout.vllm.loader.Extension",
-            "model_loader_extra_config": {"prefixes": prefixes, "repeated": self._repeated},
+            "model_loader_extra_config": {"prefixes": prefixes, "repeated": self._repeated if self._unties else {}},
         }
 
     def __call__(self, weights: Path, version: Version) -> Path:

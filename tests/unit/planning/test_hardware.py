@@ -5,7 +5,7 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from benchmarks.gpu.gpu_check import Shape, make_model
+from benchmarks.gpu.workload import TINY, write_model
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
 from p2prl.models.load import ModelFiles, prepare
@@ -106,7 +106,7 @@ def test_on_a_mac_the_engine_bounds_torchs_memory_and_returns_its_buffers(monkey
 @pytest.mark.parametrize("dtype", ["bfloat16", "int8"])
 def test_the_engines_plan_agrees_with_bytes_that_are_counted(tmp_path: Path, dtype: str) -> None:
     """More is asked for than the plan has room for at once."""
-    source = f"folder:{make_model(Shape('deep', 64, 12, 128, 4, 2, 32, 320), tmp_path / 'model')}"
+    source = f"folder:{write_model(TINY._replace(hidden=64, layers=12), tmp_path / 'model')}"
     sizes = {"group_size": 4, "max_new_tokens": 4, "max_batch_tokens": 640}
     setup = Setup(source, str(tmp_path / "cache"), (), 0, engine="transformers", dtype=dtype, device="cpu", **sizes)
     plan, files = prepare_plan(setup) or pytest.fail("nothing is planned")

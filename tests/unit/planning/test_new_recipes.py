@@ -27,20 +27,29 @@ def planned(model, hardware, **wish):
 
 
 @given(st.floats(4, 100), st.sampled_from(list(MODELS)), st.sampled_from(list(BUILT_IN)))
-def test_each_turn_fits_beside_what_the_other_process_leaves(free_gb, model, engine):
+def test_engine_and_trainer_fit_together_or_each_in_its_turn(free_gb, model, engine):
     plan = planned(model, card(free_gb), engine=engine)
-    if plan.role == "full":
-        assert plan.learner_memory.total + plan.engine.base_bytes + GPU_OVERHEAD <= free_gb * 1e9
-        assert plan.engine_memory.total + plan.kept_bytes <= 0.85 * free_gb * 1e9
-        assert bool(plan.kept_bytes) == bool(plan.engine.base_bytes)
-        assert plan.moved_bytes <= (1 / 5 if plan.kept_bytes else 3) * plan.model_bytes
+    if plan.is_side_by_side:
+        assert plan.learner_memory.total + plan.engine_limit <= free_gb * 1e9
+        assert plan.engine_memory.total <= plan.engine_limit
+        assert not plan.moved_bytes and not plan.adds_checkpointing
+    elif plan.role == "full":
+        assert plan.learner_memory.total + GPU_OVERHEAD <= free_gb * 1e9
+        assert plan.engine_memory.total <= 0.85 * free_gb * 1e9 and not plan.engine.base_bytes
+        assert 0 < plan.moved_bytes <= 3 * plan.model_bytes
 
 
-def test_the_base_stays_only_where_a_batch_is_still_generated_at_once():
+def test_both_stay_on_the_card_only_where_a_batch_is_still_generated_at_once():
     model = "Qwen3 1.7B"
-    assert all(planned(model, card(22.8), engine=engine).kept_bytes for engine in BUILT_IN)
+    assert all(planned(model, card(24), engine=engine).is_side_by_side for engine in BUILT_IN)
     long = typical_recipe(MODELS[model], {"sampling.max_new_tokens": 1024})
-    assert not make_plan(long, MODELS[model], card(24)).kept_bytes
+    assert [make_plan(long, MODELS[model], card(size)).is_side_by_side for size in (24, 80)] == [False, True]
+
+
+def test_a_node_that_stays_on_the_card_limits_its_engine():
+    plan = planned("Qwen3 1.7B", card(80))
+    assert 0 < machine.apply_plan(plan, NodeConfig()).rollout.memory == plan.engine_limit
+    assert planned("Qwen3 1.7B", card(80), max_bytes=20 * 10**9).engine_limit == 20 * 10**9
 
 
 @pytest.mark.parametrize("free_gb", [11.2, 12])
@@ -64,8 +73,8 @@ def test_a_game_during_the_nodes_start_sets_no_lasting_limit(monkeypatch):
         monkeypatch.setattr(
             machine, "measure_machine", lambda _, free_gb=free_gb: card(free_gb, total_bytes=25 * 10**9)
         )
-        plan = plan_node(NodeConfig(), RECIPES["Qwen3 1.7B"], MODELS["Qwen3 1.7B"])
-        plans.append((plan.hardware.speed.name, plan.pass_limit, plan.kept_bytes))
+        plan = plan_node(NodeConfig(), RECIPES["Qwen3 4B"], MODELS["Qwen3 4B"])
+        plans.append((plan.hardware.speed.name, plan.pass_limit))
     assert plans[0] == plans[1] and plans[0][0] == "RTX 4090"
 
 

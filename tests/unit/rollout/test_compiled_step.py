@@ -2,6 +2,7 @@
 
 import random
 from functools import partial
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,7 +12,7 @@ from transformers import AutoModelForCausalLM, MistralConfig, Qwen3Config
 from p2prl.models.tensors import write_state
 from p2prl.records import Sampling
 from p2prl.rollout import transformers_engine
-from p2prl.rollout.decoding import step
+from p2prl.rollout.decoding import slots, step
 from p2prl.rollout.module_weights import ModuleWeights
 from tests import factories
 
@@ -29,8 +30,9 @@ def serve(engine, versions, num_requests):
     dice = random.Random(0)
     ended = {}
     for number in range(num_requests):
-        if number % 40 == 0:
+        if number % 80 == 0:
             engine.sleep()
+        if number % 40 == 0:
             engine.load(versions[number // 40 % 2], factories.version(number))
         prompts = [dice.choices(range(9), k=dice.randint(1, 20 + number)) for _ in range(dice.randint(1, 3))]
         engine.submit(number, prompts, dice.randint(1, 8), Sampling(2.0, 1.0, 0, 6), seed=number)
@@ -85,7 +87,10 @@ def test_mixed_requests_and_weight_updates_need_one_compilation(
     versions = [tmp_path / "0", tmp_path / "1"]
     for seed, path in enumerate(versions):
         write_state(model(config, seed), path)
+    allocations = Mock(wraps=slots.BucketedSteps)
+    monkeypatch.setattr(slots, "BucketedSteps", allocations)
     compiled = completions(compiles=True)
+    assert allocations.call_count <= 6, "only the two sleeps and four lengths of the cache need new CUDA graphs"
     assert len(graphs) == 1 and not eager_steps
     assert 3 <= len(shapes) <= 5 * 4
     if precision == "float32":

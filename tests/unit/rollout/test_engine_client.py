@@ -159,7 +159,7 @@ async def test_a_limit_that_an_earlier_release_saved_no_longer_holds(client_of, 
 def test_a_start_during_a_game_is_planned_anew(model, total_gb, free_gb, is_retried) -> None:
     shortage = Shortage()
     shape = MODELS[f"Qwen3 {model}"]
-    wish = Wish(may_keep_base=True, num_groups=16, trainer_bytes=2 * shape.size)
+    wish = Wish(may_keep_base=True, num_groups=16)
     for free in free_gb:
         machine = Machine("cuda", int(free * 1e9), frozenset(BUILT_IN), int(total_gb * 1e9))
         shortage.planned(decide(wish, machine, model_of(shape)), 0)

@@ -1,6 +1,7 @@
 """vLLM's cache is reserved by the lengths that occur. A stand-in for vLLM ends each completion at a given length."""
 
 import asyncio
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -12,10 +13,9 @@ from p2prl.planning.engine import Machine, Wish, decide
 from p2prl.planning.hardware import model_of
 from p2prl.records import Sampling
 from p2prl.rollout import messages
-from p2prl.rollout.engine import Stamps, make_completion
 from p2prl.rollout.group_sampler import batch_limits
 from p2prl.rollout.vllm.admission import CacheLayout, Slots
-from p2prl.rollout.vllm.engine import VllmEngine, max_sequences
+from p2prl.rollout.vllm.engine import VllmEngine, _Sampled, max_sequences
 from tests import factories
 from tests.unit.rollout.test_fallbacks import Card, client_of
 
@@ -36,16 +36,17 @@ class ScriptedEngine(VllmEngine):
         super().__init__(llm, "", 16, (), stops, slots, None, False, CacheLayout(16, 0, True))
         self.version = factories.BASE
 
-    async def _complete(self, name, versions, prompt, image_inputs, sampling, randomness, slot):
+    async def _render(self, prompt, images):
+        return {}
+
+    async def _complete(self, name, request, sampling, randomness, slot):
         self.running.add(slot)
         self.most_groups = max(self.most_groups, len(self.running))
         for _ in range(10):
             await asyncio.sleep(0)
         self.running.discard(slot)
         length = self.lengths[int(name.rpartition("-")[2]) % len(self.lengths)]
-        stamps = Stamps(versions)
-        stamps.add(self.version, length)
-        return make_completion([5] * length, [0.0] * length, stamps, length < LIMIT)
+        return _Sampled([5] * length, [0.0] * length, [(self.version, length)], length < LIMIT)
 
     async def groups_at_once(self, *lengths):
         """Generate 24 groups with these lengths, and return how many ran at once."""
@@ -57,7 +58,8 @@ class ScriptedEngine(VllmEngine):
         return self.most_groups
 
 
-async def test_completions_of_a_third_of_the_limit_let_twice_the_groups_run():
+async def test_completions_of_a_third_of_the_limit_let_twice_the_groups_run(monkeypatch):
+    monkeypatch.setattr("p2prl.rollout.vllm.engine._as_engine_errors", nullcontext)  # It imports vLLM.
     engine = ScriptedEngine()
     at_limit = await engine.groups_at_once(LIMIT)
     declared = engine.max_completions(LIMIT)

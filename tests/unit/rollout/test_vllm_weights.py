@@ -42,7 +42,7 @@ def tensors(folder: Path) -> dict[str, torch.Tensor]:
 def test_it_holds_all_weights_of_the_version_and_the_output_head_beside_the_embeddings(
     files: ModelFiles, tmp_path: Path
 ) -> None:
-    folders = Folders(files, tmp_path / "scratch", None)
+    folders = Folders(files, tmp_path / "scratch", None, unties=True)
     first = folders.first()
     assert (first / "config.json").is_file()
     base = tensors(first)
