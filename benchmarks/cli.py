@@ -6,7 +6,6 @@ import click
 
 from benchmarks.endurance.handovers import handovers
 from benchmarks.endurance.study import endurance
-from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.agent import agent
 from benchmarks.learning.race import race
 from benchmarks.learning.rates import rates
@@ -56,7 +55,6 @@ class Benchmarks(click.Group):
     commands=[
         endurance,
         handovers,
-        fake_gpu,
         faults,
         history,
         long_answers,

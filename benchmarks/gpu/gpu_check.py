@@ -1,201 +1,159 @@
-"""Tries a node's engine and learner on this machine's GPU, and measures them: bin/gpu-check [--minutes 8] [--out FOLDER].
+"""Measures a real node and its rivals on this machine's GPU: bin/gpu-check [ARM ...] [--minutes 30] [--out FOLDER].
 
-In: torch and transformers, vLLM if it is there; no model and no network. Out: gpu-check.json, and its table.
-
-Models have random weights in real shapes. `gpu_turn` runs each case. Both files are written anew after each, so a run that is
-cut off leaves what it has found.
+An arm is KIND:MODEL, such as node:1.7B; `benchmarks/gpu/README.md` lists them. Each result goes to gpu-check.jsonl as soon
+as it is known, so a check that is cut off keeps what it has found.
 """
 
 import argparse
-import asyncio
-import itertools
+import contextlib
+import importlib.metadata
 import json
-import os
 import platform
+import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, Any, NamedTuple
 
-import torch
-import transformers
+import psutil
 
-from benchmarks.gpu.gpu_assumptions import check_assumptions
-from benchmarks.gpu.gpu_turn import CHECKPOINTS, CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, UPLOADS, Case, Turn
-from p2prl.cli.node.doctor import check_gpu
-from p2prl.engines import GIB, TRANSFORMERS, VLLM, installed
-from p2prl.runtime.accelerator import gpus
+import p2prl
+from benchmarks.gpu.arm import KINDS, Arm, Figures
+from benchmarks.gpu.workload import WORKLOADS
+from p2prl.runtime.accelerator import first_gpu
 
-BREAK_GPU = """
-import torch
-try:
-    torch.zeros(1, device="cuda")[torch.tensor([5], device="cuda")].item()
-except Exception as error:
-    print(isinstance(error, torch.AcceleratorError))
-"""
+# The most telling come first.
+USUAL = """node:1.7B trl:1.7B:2:4:8:16 trainer:1.7B engine:1.7B vllm:1.7B node:0.6B trl:0.6B:2:4:8:16 node:1.7B
+node:4B trl:4B:1:2:4:8 trainer:8B""".split()
+RIVALS = {"node": "trl", "engine": "vllm"}
+ARM_S = 600.0  # An arm that takes longer is ended.
+RESULTS = "gpu-check.jsonl"
 COLUMNS = {
-    "drawn_tokens_s": ("drawn tokens/s", 1), "learned_tokens_s": ("learned tokens/s", 1),
-    "engine_planned": ("engine's plan, GiB", GIB), "engine_used": ("used", GIB),
-    "learner_planned": ("learner's plan, GiB", GIB), "learner_used": ("used", GIB), "pass_tokens": ("pass, tokens", 1),
-    "step_planned_s": ("step's plan, s", 1), "step_s": ("took", 1), "optim_s": ("optimiser", 1),
-    "publish_s": ("publishing", 1), "end_turn_s": ("frees the card, s", 1), "sleep_s": ("sleeps, s", 1),
-    "wake_planned_s": ("waking's plan, s", 1), "wake_s": ("took", 1), "kept_bytes": ("resident, GiB", GIB),
-    "draw_planned_s": ("generation's plan, s", 1), "draw_s": ("took", 1),
-    "supervised_s": ("supervised step, s", 1), "log_ratio": ("log-probs differ", 1),
+    "tokens_s": "tokens/s", "ratio": "to its rival", "updated_tokens_s": "with updates", "pause_s": "pause, s",
+    "step_s": "step, s", "generate_s": "generating", "train_s": "training", "gradient_s": "gradient", "optim_s": "optimiser",
+    "publish_s": "snapshot", "micro_batch": "micro-batch", "tokens_run": "tokens run", "kernels": "kernels",
+    "reads": "reads", "staleness": "staleness", "first_rollout_s": "first rollout, s", "start_s": "start, s",
 }  # fmt: skip
 
 
-class Shape(NamedTuple):
-    name: str
-    hidden: int
-    layers: int
-    inner: int
-    heads: int
-    kv_heads: int
-    head_dim: int
-    vocabulary: int
+def describe_machine() -> dict[str, str]:
+    found = {"card": first_gpu().name or "none", "p2prl": p2prl.__version__, "python": platform.python_version()}
+    for package in ("torch", "transformers", "vllm", "trl"):
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            found[package] = importlib.metadata.version(package)
+    return found
 
 
-QWEN3 = (
-    Shape("Qwen3-0.6B", 1024, 28, 3072, 16, 8, 128, 151936),
-    Shape("Qwen3-1.7B", 2048, 28, 6144, 16, 8, 128, 151936),
-    Shape("Qwen3-4B", 2560, 36, 9728, 32, 8, 128, 151936),
-)
-TINY = Shape("tiny", 128, 2, 128, 4, 2, 32, 320)
-Trial = tuple[Shape, Case]
+def run_together(names: Sequence[str], work: Path, logs: Path, ends_at: float) -> Iterator[Figures]:
+    """Yield each arm's result when it ends. An error is a result too."""
+    shutil.rmtree(work / "round", ignore_errors=True)
+    (work / "round").mkdir()
+    running = {}
+    try:
+        for number, name in enumerate(names):
+            arm = Arm(work, number, len(names), name)
+            log = logs / f"{name.replace(':', '-')}.log"
+            with log.open("wb") as file:
+                command = [sys.executable, "-u", "-m", "benchmarks.gpu.arm", *map(str, arm)]
+                running[arm] = log, psutil.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file), set()
+        while running:
+            time.sleep(0.5)
+            for arm, (log, process, children) in list(running.items()):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    children.update(process.children(recursive=True))
+                if process.poll() is not None or time.monotonic() > ends_at:
+                    why = "it was cut off" if process.poll() is None else _last_line(log)
+                    _end(process, *children)
+                    del running[arm]
+                    arm.say_ready()
+                    found = json.loads(arm.result_file.read_text()) if arm.result_file.exists() else {"error": why}
+                    yield {"arm": arm.name, "beside": len(names) - 1} | found
+    finally:
+        for _, process, children in running.values():
+            _end(process, *children)
 
 
-def config_of(shape: Shape) -> Any:
-    return transformers.Qwen3Config(
-        vocab_size=shape.vocabulary, hidden_size=shape.hidden, intermediate_size=shape.inner,
-        num_hidden_layers=shape.layers, num_attention_heads=shape.heads, num_key_value_heads=shape.kv_heads,
-        head_dim=shape.head_dim, max_position_embeddings=4096, tie_word_embeddings=True, pad_token_id=0,
-        dtype=torch.bfloat16,
-    )  # fmt: skip
+def _end(*processes: psutil.Process) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
 
 
-def make_model(shape: Shape, folder: Path) -> Path:
-    """Write a model with random weights, whose tokenizer knows the words w0 to w255. No word ends an answer."""
-    from tokenizers import Tokenizer, pre_tokenizers
-    from tokenizers.models import WordLevel
-    from transformers import AutoModelForCausalLM, PreTrainedTokenizerFast
-
-    words = Tokenizer(WordLevel({f"w{number}": number for number in range(256)}, unk_token="w2"))
-    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    PreTrainedTokenizerFast(tokenizer_object=words, eos_token="w1", pad_token="w0").save_pretrained(folder)
-    with torch.device("meta"):
-        module = AutoModelForCausalLM.from_config(config_of(shape))
-    module.to_empty(device="cpu").tie_weights()
-    torch.manual_seed(0)
-    device = "cuda" if torch.cuda.is_available() else "cpu"  # one matrix at a time: the model may be too large for it
-    for value in module.parameters():
-        value.data.copy_(0.02 * torch.randn(value.shape, device=device) if value.ndim == 2 else torch.ones(()))
-    torch.cuda.empty_cache()
-    module.save_pretrained(folder)
-    return folder
+def _last_line(log: Path) -> str:
+    lines = log.read_text(errors="replace").splitlines()
+    return next((line for line in reversed(lines) if "Error" in line), f"see {log.name}")[:300]
 
 
-def trials(shapes: Sequence[Shape], engines: Collection[str], num_gpus: int) -> list[Trial]:
-    """Return what to try, the most telling first: each model with the best engine, then all else with the smallest."""
-    plain, best = TRANSFORMERS.name, VLLM.name if VLLM.name in engines else TRANSFORMERS.name
-    small = [Case(plain, "full"), Case(plain, "lora")] if best != plain else []
-    small += [Case(plain, "lora", SMALL), Case(best, "full", CROWDED), Case(best, "lora", OPTIONS)]
-    small += [Case(best, "lora", UPLOADS), Case(best, "lora", CHECKPOINTS)]
-    if num_gpus > 1:
-        small += [Case(best, "full", SEVERAL), *([Case(best, "lora", SPLIT)] if best != plain else [])]
-    first = [(shape, Case(best, training)) for shape in shapes for training in ("lora", "full")]
-    if num_gpus > 1 and len(shapes) > 1:  # which may fit only because they divide it
-        first.append((shapes[-1], Case(best, "full", SEVERAL)))
-    return first + [(shapes[0], case) for case in small]
+def table(results: Sequence[Figures]) -> str:
+    """Return the results as Markdown, with the columns that any of them has."""
+
+    def with_ratio(result: Figures) -> Figures:
+        kind, model, *_ = result["arm"].split(":")
+        rivals = [
+            each.get("tokens_s", 0) for each in results if each["arm"].split(":")[:2] == [RIVALS.get(kind), model]
+        ]
+        return result | ({"ratio": result["tokens_s"] / max(rivals)} if any(rivals) and "tokens_s" in result else {})
+
+    def cell(value: float | None) -> str:
+        return "" if value is None else f"{value:,.{0 if value >= 20 or isinstance(value, int) else 2}f}"
+
+    rows = [with_ratio(result) for result in results]
+    keys = [key for key in COLUMNS if any(key in row for row in rows)]
+    lines = [["arm", *(COLUMNS[key] for key in keys)], ["---"] * (1 + len(keys))]
+    lines += [[row["arm"], *(cell(row.get(key)) for key in keys)] for row in rows if "error" not in row]
+    errors = [f"\n{row['arm']} failed: {row['error']}" for row in rows if "error" in row]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines) + "\n" + "".join(errors)
 
 
-async def check(wanted: Sequence[Trial], until: float, answer_tokens: int, log: IO[bytes]) -> AsyncIterator[dict]:
-    """Yield the result of each trial. An error is a result too."""
-    for shape, some in itertools.groupby(wanted, lambda trial: trial[0]):
-        with tempfile.TemporaryDirectory() as folder:
-            for _, case in some:
-                found = {"model": shape.name, **case._asdict()}
-                if time.monotonic() > until:
-                    yield found | {"left_out": "no time was left; give more --minutes"}
-                    continue
-                try:
-                    found |= await attempt(shape, case, answer_tokens, Path(folder, "model"), log)
-                except Exception as error:  # noqa: BLE001  # the next may work
-                    found["error"] = f"{type(error).__name__}: {error}"[:2000]
-                yield found
-
-
-async def attempt(shape: Shape, case: Case, answer_tokens: int, model: Path, log: IO[bytes]) -> dict[str, Any]:
-    if not model.exists():
-        make_model(shape, model)
-    with tempfile.TemporaryDirectory() as folder:
-        turn = await asyncio.to_thread(Turn, case, model, answer_tokens, Path(folder), log)
-        if why := turn.plan.no_engine or turn.plan.no_learner:
-            return {"left_out": f"too large by the plan: {why}"}
-        return await turn.run()
-
-
-def table(found: Sequence[dict[str, Any]]) -> str:
-    """Return the results as Markdown."""
-    names = ["model", "engine", "training", *(title for title, _ in COLUMNS.values())]
-    lines = ["| " + " | ".join(names) + " |", "|" + "---|" * len(names)]
-    for each in found:
-        values = [each["model"], each["engine"], ", ".join(filter(None, (each["training"], each["special"])))]
-        if why := each.get("error") or each.get("left_out"):
-            values.append(why[:120].replace("|", "/").replace("\n", " "))
-        else:
-            values += [
-                f"{each[key] / unit:.{0 if each[key] / unit >= 100 else 3}f}" for key, (_, unit) in COLUMNS.items()
-            ]
-        lines.append("| " + " | ".join(values) + " |")
-    return "\n".join(lines) + "\n"
-
-
-def describe_machine() -> dict[str, Any]:
-    """Return versions, what `p2prl doctor` says, and whether a sticky error is of the kind that ends a learner."""
-    found = {"torch": torch.__version__, "transformers": transformers.__version__, "python": platform.python_version()}
-    device = "cuda" if torch.cuda.is_available() else "mps" if torch.backends.mps.is_available() else "cpu"
-    found |= {"assumptions": check_assumptions(device)}
-    if device != "cuda":
-        return found
-    broken = subprocess.run([sys.executable, "-c", BREAK_GPU], capture_output=True, text=True, check=False)
-    return found | {
-        "gpus": {name: each._asdict() for name, each in gpus().items()},
-        "doctor": check_gpu().message,
-        "knows_sticky_errors": broken.stdout.split()[-1:] == ["True"],
-    }
-
-
-async def report(wanted: Sequence[Trial], minutes: float, answer_tokens: int, out: Path) -> int:
-    """Write the results to `out`; return the exit code."""
-    until, machine, found = time.monotonic() + 60 * minutes, describe_machine(), []
-    out.mkdir(parents=True, exist_ok=True)
-    with (out / "gpu-check.log").open("wb") as log:
-        async for each in check(wanted, until, answer_tokens, log):
-            found.append(each)
-            print(json.dumps(each), flush=True)
-            (out / "gpu-check.json").write_text(json.dumps({"machine": machine, "found": found}, indent=1) + "\n")
-            (out / "gpu-check.md").write_text(table(found))
-    print(table(found), json.dumps(machine), sep="\n")
-    is_wrong = any(result.startswith("wrong") for result in machine["assumptions"].values())
-    return int(is_wrong or any("error" in each for each in found) or not machine.get("knows_sticky_errors", True))
+def _arm_name(name: str) -> str:
+    kind, model, *_ = [*name.split(":"), ""]
+    if kind not in KINDS or model not in WORKLOADS:
+        kinds, models = ", ".join(KINDS), ", ".join(WORKLOADS)
+        raise argparse.ArgumentTypeError(f"{name} is not KIND:MODEL, with a kind of {kinds} and a model of {models}")
+    return name
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="bin/gpu-check", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--minutes", type=float, default=8.0, help="begin nothing new after this time")
-    parser.add_argument("--out", type=Path, default=Path(os.environ.get("OUT", ".")), help="folder for the results")
+    parser.add_argument("arms", nargs="*", type=_arm_name, metavar="ARM", help=f"default: {' '.join(USUAL)}")
+    parser.add_argument("--minutes", type=float, default=30.0, help="end after this time")
+    parser.add_argument("--out", type=Path, default=Path("gpu-check"), help="the folder for results and logs")
+    parser.add_argument("--work", type=Path, help="keep the models in this folder, for the next check")
+    parser.add_argument("--together", action="store_true", help="start all arms at once, on a card with room for them")
     parser.add_argument("--tiny", action="store_true", help="try the check itself with a tiny model, also on a CPU")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     options = parser.parse_args(arguments)
-    if not (options.tiny or torch.cuda.is_available() or torch.backends.mps.is_available()):
+    names = options.arms or (
+        [f"{kind}:tiny" for kind in ("node", "trl", "trainer", "engine")] if options.tiny else USUAL
+    )
+    if not first_gpu().total_bytes and any(name.split(":")[1] != "tiny" for name in names):
         print("torch sees no GPU here; `bin/p2prl doctor` says why, and --tiny runs without one", file=sys.stderr)
         return 1
-    shapes, answer_tokens = ((TINY,), 12) if options.tiny else (QWEN3, 256)
-    return asyncio.run(report(trials(shapes, installed(), len(gpus())), options.minutes, answer_tokens, options.out))
+    ends_at = time.monotonic() + 60 * options.minutes
+    machine = describe_machine()
+    results: list[Figures] = []
+    options.out.mkdir(parents=True, exist_ok=True)
+    with contextlib.nullcontext(options.work) if options.work else tempfile.TemporaryDirectory() as work:
+        Path(work).mkdir(parents=True, exist_ok=True)
+        for together in [names] if options.together else [[name] for name in names]:
+            if time.monotonic() > ends_at:
+                print(f"no time is left for {' '.join(together)}; give more --minutes", file=sys.stderr)
+                continue
+            print(f"measuring {' '.join(together)}", file=sys.stderr, flush=True)
+            limit = min(ends_at, time.monotonic() + ARM_S * len(together))
+            for found in run_together(together, Path(work).absolute(), options.out, limit):
+                results.append(found | {"at": datetime.now(UTC).isoformat(timespec="seconds"), "machine": machine})
+                with (options.out / RESULTS).open("a") as file:
+                    print(json.dumps(results[-1]), file=file)
+                print(table(results[-1:]), file=sys.stderr, flush=True)
+    print(json.dumps(results, indent=1) if options.json else table(results))
+    return int(any("error" in result for result in results))
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The arms then end too.
     raise SystemExit(main())

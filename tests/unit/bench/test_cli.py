@@ -16,7 +16,6 @@ def test_each_listed_benchmark_is_there() -> None:
         "crowd",
         "handovers",
         "endurance",
-        "fake-gpu",
         "faults",
         "history",
         "long-answers",

@@ -1,9 +1,9 @@
 import pytest
 import torch
 
-from benchmarks.gpu.gpu_assumptions import tiny_model
 from p2prl.models.attention import keep_attention_fused
 from p2prl.models.packed_attention import AttentionLayer, attend
+from tests.gpu.test_kernels import tiny_model
 
 
 @pytest.mark.parametrize(
