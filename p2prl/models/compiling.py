@@ -37,10 +37,12 @@ class Fused[T]:
     def __call__(self, first: Tensor, *others: Any) -> T:
         if not can_compile(first.device):
             return self._function(first, *others)
+        from torch._dynamo.exc import TorchDynamoException  # This import takes seconds.
+
         self._compiled = self._compiled or for_any_size(self._function)
         try:
             return self._compiled(first, *others)
-        except torch._dynamo.exc.TorchDynamoException as error:
+        except TorchDynamoException as error:
             print(f"{self._function.__name__} runs uncompiled: {str(error)[:400]}", file=sys.stderr)
             self._compiled = self._function
             return self._function(first, *others)

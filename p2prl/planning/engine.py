@@ -249,7 +249,7 @@ def _fit(
     """Size the KV cache for the free memory; None if not even one group fits."""
     needs = kind.on[machine.device]
     device = machine.device
-    copied = model.num_shared if needs.copies_shared else 0  # it stores tied embeddings twice
+    copied = model.num_shared if kind.copies_shared and device == "cpu" else 0  # it stores tied embeddings twice
     weights_bytes = (model.weights_bytes(dtype) + int(copied * PRECISIONS[dtype])) // num_gpus
     share_bytes = int(SHARE[device] * machine.free_bytes)
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes - wish.image_bytes

@@ -130,8 +130,7 @@ def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tens
     ids = rows.ids[picked]
     position = rows.prompt_length[picked][row] + offset
     chunks = list[Tensor]()
-    columns = (ids[row, position], rows.temperature[picked][row], row)
-    tokens = Tokens(*(column.to(policy.device) for column in columns), len(ids))
+    tokens = Tokens(ids[row, position], rows.temperature[picked][row], row, len(ids)).to(policy.device)
     states = policy.completion_states(ids, row, position, images=rows.images_of(picked))
     for part, logprobs in policy.head.distributions(states, tokens):
         logp = logprobs.gather(1, tokens.ids[part, None])[:, 0]

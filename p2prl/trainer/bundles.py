@@ -41,7 +41,8 @@ def gather(tensors: Sequence[Tensor], bundle: Bundle) -> Tensor:
 def scatter(tensors: Sequence[Tensor], bundle: Bundle, joined: Tensor) -> None:
     """Undo `gather`, from any device."""
     parts = [tensors[index].view(-1)[values] for index, values in bundle]
-    torch._foreach_copy_(parts, joined.to(parts[0].device).split([len(part) for part in parts]))
+    pieces = joined.to(parts[0].device).split([len(part) for part in parts])
+    torch._foreach_copy_(parts, pieces)  # pyright: ignore[reportPrivateImportUsage]
 
 
 def norm_of(tensors: Sequence[Tensor], order: int = 2) -> float:

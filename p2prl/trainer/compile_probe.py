@@ -57,8 +57,7 @@ def _measure(policy: Policy, *, packs: bool) -> tuple[Tensor, Tensor]:
     ids = torch.randint(min(policy.vocab_size, 1000), shape, generator=torch.Generator().manual_seed(0))
     ids[:, :PROMPT_TOKENS] = ids[0, :PROMPT_TOKENS].clone()
     rows, positions = (torch.arange(shape[1]).expand(shape) >= PROMPT_TOKENS).nonzero(as_tuple=True)
-    columns = (ids[rows, positions], torch.ones(len(rows)), rows)
-    tokens = Tokens(*(column.to(policy.device) for column in columns), NUM_COMPLETIONS)
+    tokens = Tokens(ids[rows, positions], torch.ones(len(rows)), rows, NUM_COMPLETIONS).to(policy.device)
     policy.shares_prompts = packs
     try:
         logp, _ = policy.head.logprobs(policy.completion_states(ids, rows, positions), tokens)

@@ -38,14 +38,12 @@ def token_logprobs(
 
     A batch is best left on the host. An objective then costs a GPU one transfer, however many numbers it reads.
     """
-    device = policy.device
     ids = rows.ids[picked]
     at = batch.mask.nonzero(as_tuple=True)
     row, offset = (each.cpu() for each in at)
     position = rows.prompt_length[picked][row] + offset
     states = policy.completion_states(ids, row, position, prefix, rows.images_of(picked))
-    columns = (ids[row, position], rows.temperature[picked][row], row)
-    tokens = Tokens(*(column.to(device, non_blocking=device.type == "cuda") for column in columns), len(ids))
+    tokens = Tokens(ids[row, position], rows.temperature[picked][row], row, len(ids)).to(policy.device)
     chosen, entropy = torch.stack(policy.head.logprobs(states, tokens)).to(batch.mask.device)
     empty = torch.zeros_like(batch.mask, dtype=torch.float32)
     return TokenLogprobs(empty.index_put(at, chosen), empty.index_put(at, entropy.detach()))

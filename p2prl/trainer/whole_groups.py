@@ -140,4 +140,4 @@ def _add_gradients(leaves: Sequence[Tensor], gradients: Sequence[Tensor], factor
     for leaf in leaves:
         leaf.grad = torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
         totals.append(leaf.grad)
-    torch._foreach_add_(totals, list(gradients), alpha=factor)
+    torch._foreach_add_(totals, list(gradients), alpha=factor)  # pyright: ignore[reportPrivateImportUsage]

@@ -10,7 +10,7 @@ from tests.architecture.surface import surface
 from tests.architecture.test_public_imports import PUBLIC
 
 # The changelog lists each of these breaks. A removed name also stands for all that is in it.
-REMOVED: set[str] = set()
+REMOVED = {"p2prl.planning.engine:Wish", "p2prl.rollout.messages:Setup"}
 REMOVED_FROM_SURFACE = {"old_release"}
 
 

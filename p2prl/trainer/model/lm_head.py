@@ -34,6 +34,13 @@ class Tokens:
     row: Tensor  # long [N]
     num_rows: int
 
+    def to(self, device: torch.device) -> Tokens:
+        """A copy to a GPU does not wait for its work."""
+        ids, temperature, row = (
+            column.to(device, non_blocking=device.type == "cuda") for column in (self.ids, self.temperature, self.row)
+        )
+        return Tokens(ids, temperature, row, self.num_rows)
+
 
 class LmHead:
     """A model's LM head, which `cut` bypasses so that log-probs can be computed here in chunks."""
@@ -240,13 +247,13 @@ def _softmax(
     products: Tensor, ids: Tensor, temperature: Tensor, cap: float | None, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the log-probs [n] of `ids`, the entropies [n], and the log-probs' gradients by the layer's products [n, V]."""
-    squashed = (products / cap).tanh() if cap else None
-    logits = (products if squashed is None else squashed * cap) / temperature[:, None]
+    capped = (products / cap).tanh() * cap if cap else products
+    logits = capped / temperature[:, None]
     all_logp = logits.log_softmax(-1)
     probabilities = all_logp.exp()
     is_sampled = torch.arange(products.shape[1], device=ids.device) == ids[:, None]
     gradient = (is_sampled.float() - probabilities) / temperature[:, None]
-    gradient = gradient if squashed is None else gradient * (1 - squashed.square())
+    gradient = gradient * (1 - (capped / cap).square()) if cap else gradient
     return all_logp.gather(1, ids[:, None])[:, 0], -(probabilities * all_logp).sum(-1), gradient.to(dtype)
 
 

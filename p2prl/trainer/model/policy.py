@@ -474,7 +474,7 @@ class Policy:
 
     def apply(self, gradient: Gradient, learning_rate: float, factor: float = 1.0) -> None:
         """Make one optimiser step of the master weights, and round them. The gradient is scaled by `factor` in place."""
-        torch._foreach_mul_(gradient, factor)
+        torch._foreach_mul_(gradient, factor)  # pyright: ignore[reportPrivateImportUsage]
         rate = Rate(learning_rate, self.version.step)
         gradients = dict(zip(self._trained, gradient, strict=True))
         try:
