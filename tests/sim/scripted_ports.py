@@ -163,7 +163,7 @@ class EngineScript:
     def __init__(self, setup: drawing.Setup, pace: Pace, gpu: Gpu, engine: ScriptedEngine | None = None) -> None:
         self._engine, self._pace, self._gpu = engine or ScriptedEngine(), pace, gpu
         gpu.engine_awake, gpu.holds_both = pace.has_gpu, pace.is_side_by_side
-        base_bytes = 10**9 * setup.may_keep_base
+        base_bytes = 10**9 if pace.has_gpu and setup.may_keep_base else 0
         self.notice = drawing.Planned(Plan(self._engine.name, "cuda", base_bytes=base_bytes)) if pace.has_gpu else None
         self.start_s = pace.engine_start_s
         self._free_at = 0.0

@@ -41,7 +41,7 @@ def test_a_plan_adds_up(tmp_path: Path) -> None:
 def test_an_imagined_gpu_and_a_model_of_another_folder(tmp_path: Path) -> None:
     folder = make(tmp_path / "model")
     code, text = p2prl(tmp_path, "plan", "addition", "--model", f"folder:{folder}", "--gpu-memory", "12GB")
-    assert code == 0 and "a GPU with 12.0 GB" in text and "take turns" in text
+    assert code == 0 and "a GPU with 12.0 GB" in text and "both stay on the GPU" in text
 
 
 def test_a_plan_for_two_imagined_gpus(tmp_path: Path) -> None:

@@ -48,7 +48,8 @@ def test_a_shipped_starter_has_todays_defaults_and_its_own_id(name):
     """With the id of a founder's recipe, it would lend that one its name, or go on with that one's run."""
     shipped = find(name)[0]
     new = typical_draft(name, MODELS["Qwen3 1.7B"] if name == "qwen-five-tasks" else SMOLLM2, {}).recipe
-    assert [change for change in changes(shipped, new) if not change.startswith("eval.")] == []
+    # The size of micro-batches changes no result, and is not worth a starter's id.
+    assert [each for each in changes(shipped, new) if not each.startswith(("eval.", "learner.micro_batch_tokens"))] == []
     assert shipped.swarm_id != new.swarm_id
 
 

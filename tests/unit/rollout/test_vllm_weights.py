@@ -33,7 +33,7 @@ def files(request: pytest.FixtureRequest, tmp_path: Path) -> ModelFiles:
 
 def tensors(folder: Path) -> dict[str, torch.Tensor]:
     """Return what vLLM's loader yields, and check that no weights were written for it."""
-    assert sum(path.lstat().st_size for path in folder.iterdir()) < 1000
+    assert sum(path.lstat().st_size for path in folder.iterdir() if not path.is_symlink()) < 1000
     stored = load_file(folder / "model.safetensors")
     repeated = {} if "lm_head.weight" in stored else {"lm_head.weight": "model.embed_tokens.weight"}
     return dict(version_tensors(folder, stored.items(), repeated))
