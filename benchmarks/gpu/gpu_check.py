@@ -27,8 +27,8 @@ from benchmarks.gpu.workload import WORKLOADS
 from p2prl.runtime.accelerator import first_gpu
 
 # The most telling come first.
-USUAL = """node:1.7B trl:1.7B:2:4:8:16 trainer:1.7B engine:1.7B vllm:1.7B node:0.6B trl:0.6B:2:4:8:16 node:1.7B
-node:4B trl:4B:1:2:4:8 trainer:8B""".split()
+USUAL = """node:1.7B trl:1.7B:4:8:16:32 trainer:1.7B engine:1.7B vllm:1.7B node:0.6B trl:0.6B:4:8:16:32 node:1.7B
+node:4B trl:4B:2:4:8:16 trainer:8B""".split()
 RIVALS = {"node": "trl", "engine": "vllm"}
 ARM_S = 600.0  # An arm that takes longer is ended.
 RESULTS = "gpu-check.jsonl"
@@ -57,7 +57,7 @@ def run_together(names: Sequence[str], work: Path, logs: Path, ends_at: float) -
         for number, name in enumerate(names):
             arm = Arm(work, number, len(names), name)
             log = logs / f"{name.replace(':', '-')}.log"
-            with log.open("wb") as file:
+            with log.open("ab") as file:
                 command = [sys.executable, "-u", "-m", "benchmarks.gpu.arm", *map(str, arm)]
                 running[arm] = log, psutil.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file), set()
         while running:

@@ -55,9 +55,9 @@ def node(arm: Arm) -> Figures:
     settings = arm.options
     if arm.memory_share and (total_bytes := first_gpu().total_bytes):
         settings = [f"rollout.memory={int(arm.memory_share * total_bytes)}", *settings]
+    arm.say_ready()
     with arm.card():  # A node computes from its start on.
         recipe = new_recipe(arm, home, f"folder:{arm.model}")
-        arm.say_ready()
         run = [*_command(home), "run", str(recipe), "--trust-code", *(f"--set={each}" for each in settings)]
         process = subprocess.Popen(run, env=os.environ | LOCAL, stdin=subprocess.DEVNULL)
         try:

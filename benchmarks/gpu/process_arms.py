@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 import random
 import struct
 import sys
@@ -152,7 +153,8 @@ async def _engine(arm: Arm) -> Figures:
     steps = itertools.count(1)
     prompts = itertools.cycle(map(tuple, arm.workload.prompts()))
     seeds = itertools.count(step=10_000)
-    is_ending = False
+    ends_at = math.inf
+    begun: dict[int, float] = {}  # This has the start of each sender's batch.
     ended: list[tuple[float, float, int]] = []
 
     async def load() -> float:
@@ -160,10 +162,13 @@ async def _engine(arm: Arm) -> Figures:
         await client.load(adapters, Version(1, next(steps), bytes(32)))
         return time.monotonic() - began
 
-    async def generate(num_groups: int) -> None:
-        while not is_ending:
+    async def generate(sender: int, num_groups: int) -> None:
+        """A batch counts by the share of its time that lies in a phase, so the engine stays full until those have ended."""
+        while True:
+            began = begun[sender] = time.monotonic()
+            if min(begun.values()) > ends_at:
+                return
             assert client.version is not None
-            began = time.monotonic()
             asked = [*itertools.islice(prompts, num_groups)]
             reply = await client.generate(client.version, asked, GROUP_SIZE, next(seeds))
             if isinstance(reply, messages.Generated):
@@ -177,18 +182,21 @@ async def _engine(arm: Arm) -> Figures:
     pauses = []
     with arm.turn():
         size, num_batches = batch_limits(client.ready, GROUP_SIZE, 1.0)
-        tasks = [asyncio.create_task(generate(size)) for _ in range(num_batches)]
+        tasks = [asyncio.create_task(generate(sender, size)) for sender in range(num_batches)]
         marks = []
-        for phase, share in (("filling", 0.3), ("steady", 0.5), ("updating", 0.7), ("ending", 0.0)):
+        for phase, share in (("filling", 1 / 3), ("steady", 1 / 3), ("updating", 2 / 3)):
             marks.append(time.monotonic())
             while (left_s := marks[-1] + share * arm.seconds - time.monotonic()) > 0:
+                due_at = time.monotonic() + min(left_s, VERSION_S)
                 if phase == "updating":
                     pauses.append(await load())
-                await asyncio.sleep(min(left_s, VERSION_S))
-        is_ending = (
-            True  # A batch counts by the share of its time that lies in a phase, so those that have begun must end.
-        )
-        await asyncio.gather(*tasks)
+                await asyncio.sleep(due_at - time.monotonic())
+        ends_at = time.monotonic()
+        marks.append(ends_at)
+        first, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        first.pop().result()
+        for task in tasks:
+            task.cancel()
         await client.stop(0)
 
     def speed(since: float, until: float) -> float:

@@ -130,14 +130,16 @@ def bare_vllm(arm: Arm) -> Figures:
     prompts = [{"prompt_token_ids": prompt} for prompt in work.prompts()]
     llm.generate(prompts[-2:], SamplingParams(n=GROUP_SIZE, max_tokens=8, logprobs=0, detokenize=False), use_tqdm=False)
     start_s = time.monotonic() - began
-    with arm.turn():
+
+    def generate(first: int, num_batches: int) -> tuple[int, float]:
         began = time.monotonic()
-        groups = llm.generate(prompts[: BARE_BATCHES * work.num_groups], sampling, use_tqdm=False)
-        took_s = time.monotonic() - began
-    return {
-        "tokens_s": sum(len(each.token_ids) for group in groups for each in group.outputs) / took_s,
-        "start_s": start_s,
-    }
+        groups = llm.generate(prompts[first:][: num_batches * work.num_groups], sampling, use_tqdm=False)
+        return sum(len(each.token_ids) for group in groups for each in group.outputs), time.monotonic() - began
+
+    with arm.turn():  # Both runs fill and drain the engine once, so their difference is the work of a full one.
+        few, few_s = generate(0, BARE_BATCHES // 2)
+        many, many_s = generate(len(prompts) // 2, 3 * BARE_BATCHES // 2)
+    return {"tokens_s": (many - few) / (many_s - few_s), "with_drain_tokens_s": many / many_s, "start_s": start_s}
 
 
 def transformers_batching(arm: Arm) -> Figures:

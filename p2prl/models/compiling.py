@@ -24,6 +24,7 @@ def for_any_size[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     import torch.fx.experimental._config as sizes
 
     sizes.use_duck_shape = False  # Sizes that happen to be equal in the first call need not be so later.
+    torch._dynamo.config.specialize_float = True  # A symbolic constant would be read from the host in every call.
     return torch.compile(function, dynamic=True)
 
 

@@ -155,6 +155,14 @@ def merge_into(weight: Tensor, base: Tensor, pair: Pair, lora: Lora, transposed:
         weight.copy_(merge(base, pair, lora, transposed))
 
 
+def compile_merge(lora: Lora, device: torch.device) -> None:
+    """Have an engine compile the merge at its start, and not at its first update, for which all completions wait."""
+    if can_compile(device):
+        base = torch.zeros(3072, 2048, dtype=torch.bfloat16)
+        a, b = base.new_zeros(lora.rank, 2048), base.new_zeros(3072, lora.rank)
+        merge(base.to(device), (a, b), lora)
+
+
 def _merge_blocks(result: Tensor, base: Tensor, pair: Pair, lora: Lora, transposed: bool) -> None:
     """Write into `result`, which is bf16 or float32. All blocks share their temporaries."""
     base = base.detach().to(result.device, torch.bfloat16)

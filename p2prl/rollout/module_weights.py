@@ -14,7 +14,7 @@ from torch import Tensor
 
 from p2prl.engines import WIDE
 from p2prl.errors import BadRecord
-from p2prl.models.lora import find_targets, is_adapter_file, merge, merge_into, read_pairs
+from p2prl.models.lora import compile_merge, find_targets, is_adapter_file, merge, merge_into, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.quantised import QuantisedWeight, quantise_layers
 from p2prl.models.tensors import copy_weight, load_into, map_state
@@ -46,6 +46,8 @@ class ModuleWeights:
         self.device = torch.device(device or next(module.parameters()).device)
         if keeps_base:
             self._bases = {name: tensor.to(self.device) for name, tensor in self._bases.items()}
+        if lora is not None:
+            compile_merge(lora, self.device)
         self.is_discarded = False
         if precision and precision not in WIDE:  # The wide precisions are float32 and bfloat16.
             self._quantised = quantise_layers(module, precision, self.device)

@@ -8,6 +8,7 @@ each is sent back at once, with the sampler's log-probs in place of those that a
 is kept until the true factor is known. If the true gradient turns out to be no multiple of it, the completion runs again.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -136,8 +137,11 @@ def _backward_group(
 
 
 def _add_gradients(leaves: Sequence[Tensor], gradients: Sequence[Tensor], factor: float) -> None:
-    totals = []
-    for leaf in leaves:
+    """Tensors of one dtype are added in one call."""
+    by_dtype = defaultdict[torch.dtype, list[tuple[Tensor, Tensor]]](list)
+    for leaf, gradient in zip(leaves, gradients, strict=True):
         leaf.grad = torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
-        totals.append(leaf.grad)
-    torch._foreach_add_(totals, list(gradients), alpha=factor)  # pyright: ignore[reportPrivateImportUsage]
+        by_dtype[gradient.dtype].append((leaf.grad, gradient))
+    for pairs in by_dtype.values():
+        totals, added = zip(*pairs, strict=True)
+        torch._foreach_add_(totals, added, alpha=factor)  # pyright: ignore[reportPrivateImportUsage]

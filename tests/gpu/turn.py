@@ -68,7 +68,8 @@ class Turn:
     async def run(self):
         base = Version(0, 0, self._files.hash)
         try:
-            await asyncio.gather(self._start_engine(base), self._start_trainer())
+            await self._start_engine(base)
+            await self._start_trainer()
             sampled = await self._sample(base, 0)
             waiting = asyncio.create_task(self._sample(base, 1))
             await asyncio.sleep(0.1 * sampled.wall_s)

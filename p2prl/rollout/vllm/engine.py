@@ -145,6 +145,10 @@ class VllmEngine:
         layout = CacheLayout(cache.block_size, plan.state_tokens, is_plain and cache.enable_prefix_caching)
         return cls(llm, name, model.get_vocab_size(), stop_ids, stops, slots, weights, verifiable, layout)
 
+    async def prepare(self) -> None:
+        """Call this once, before the first `load`."""
+        await self._weights.prepare(self._llm)
+
     def stop(self) -> None:
         """Kill vLLM's processes, since a clean end would take seconds and save nothing."""
         killed = []

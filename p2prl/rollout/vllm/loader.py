@@ -8,18 +8,22 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from vllm.model_executor.model_loader import register_model_loader  # pyright: ignore[reportMissingImports]
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader  # pyright: ignore[reportMissingImports]
 from vllm.platforms import current_platform  # pyright: ignore[reportMissingImports]
 
 from p2prl.models.architecture import renamed
 from p2prl.rollout.vllm.internals import forget_expert_kernels
-from p2prl.rollout.vllm.weights import LOAD_FORMAT, version_tensors
+from p2prl.rollout.vllm.weights import LOAD_FORMAT, Merge, prepare_merges, version_tensors
 from p2prl.runtime.accelerator import forbid_spilling
 
 
 class Extension:
-    """Adds nothing to the worker: naming it as `worker_extension_cls` has this module imported there."""
+    """Naming this as `worker_extension_cls` has this module imported in the worker, and adds the method to it."""
+
+    def prepare_merges(self, base: str, spec: str) -> None:
+        prepare_merges(Path(base), msgspec.json.decode(spec, type=Merge))
 
 
 @register_model_loader(LOAD_FORMAT)

@@ -72,6 +72,7 @@ async def _run(
     engine = VllmEngine.start(plan, setup.group_size, setup.stop_ids, stops, weights, setup.sleeps, setup.dictated)
     gc.freeze()  # vLLM makes objects for each token, and each collection would walk through all of its modules.
     try:
+        await engine.prepare()
         num_completions = engine.max_completions(setup.max_new_tokens)
         serving = server(engine, await AsyncPipe.open(sock, requests), num_completions)
         serving.prober = Prober(setup, files, plan.dtype, engine.context)

@@ -25,7 +25,7 @@ from p2prl.models import architecture
 from p2prl.models.images.families import write_processor_files
 from p2prl.models.images.processor import ImageProcessor
 from p2prl.models.load import WEIGHTS_NAME, ModelFiles
-from p2prl.models.lora import HALVES, find_targets, merge, read_pairs
+from p2prl.models.lora import HALVES, compile_merge, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.state import open_state
 from p2prl.models.tensors import map_state
@@ -80,6 +80,13 @@ def _kept_base(path: Path, device: str) -> dict[str, torch.Tensor]:
     """Copy the base model to the device for good."""
     torch.cuda.empty_cache()  # A copy that lay within a freed block would keep all of that block reserved.
     return {name: tensor.to(device) for name, tensor in sorted(map_state(path).items())}
+
+
+def prepare_merges(base: Path, spec: Merge) -> None:
+    """Take the memory and the time that merging needs, in vLLM's worker. A trainer on the same card takes what is left."""
+    compile_merge(spec.lora, torch.device(_device()))
+    if spec.keeps_base:
+        _kept_base(base.resolve(), _device())
 
 
 def version_tensors(
@@ -180,6 +187,11 @@ class Folders:
             return self._make(weights, self._lora if version.step > 0 else None)
         except (BadRecord, StoreError, OSError) as error:
             raise EngineError(f"can't load {version}: {error}") from error
+
+    async def prepare(self, llm: Any) -> None:
+        if self._lora is not None:
+            spec = Merge(adapters="", lora=self._lora, transposed={}, keeps_base=self._keeps_base)
+            await llm.collective_rpc("prepare_merges", args=(str(self._base), msgspec.json.encode(spec).decode()))
 
     async def put(self, llm: Any, folder: Path) -> None:
         """Have vLLM reload its weights from the folder. Generation must be paused."""

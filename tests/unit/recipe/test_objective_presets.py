@@ -49,7 +49,9 @@ def test_a_shipped_starter_has_todays_defaults_and_its_own_id(name):
     shipped = find(name)[0]
     new = typical_draft(name, MODELS["Qwen3 1.7B"] if name == "qwen-five-tasks" else SMOLLM2, {}).recipe
     # The size of micro-batches changes no result, and is not worth a starter's id.
-    assert [each for each in changes(shipped, new) if not each.startswith(("eval.", "learner.micro_batch_tokens"))] == []
+    assert [
+        each for each in changes(shipped, new) if not each.startswith(("eval.", "learner.micro_batch_tokens"))
+    ] == []
     assert shipped.swarm_id != new.swarm_id
 
 
