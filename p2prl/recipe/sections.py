@@ -424,7 +424,8 @@ class LearnerSection(Section):
     verifiable sampling, a group with any. `p2prl recipe new` writes 256."""
     max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
     """A worker idles when this many of its groups are in flight, or a multiple with a `surplus`. A leader that is alone, or
-    whose recipe has a `surplus`, may always fill a batch."""
+    whose recipe has a `surplus`, may always fill a batch. With a `surplus`, a lone leader whose GPU generates while it trains
+    counts as a worker."""
     learning_rate: Annotated[float, Field(gt=0, lt=1)] | Literal["auto"] = 1e-6
     """The learning rate before the step size factors. With "auto", it follows what the trainer measures. `p2prl recipe new`
     writes that for a real model."""
