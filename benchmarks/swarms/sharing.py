@@ -96,7 +96,7 @@ def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
     """Return a machine's times, and the seconds that it needs for a version alone."""
     recipe = recipe_of(case)
     hardware = hypothetical_hardware(GPUS[gpu])
-    plan = machine.make_plan(recipe, SHAPE, hardware, takes_turns=True)  # The simulation has no card that holds both.
+    plan = machine.make_plan(recipe, SHAPE, hardware)  # A card that holds both is simulated as turns that cost nothing.
     engine = plan.engine
     assert engine is not None and hardware.speed is not None
     rows = machine._num_rows(recipe, SHAPE, engine, 1)

@@ -132,7 +132,7 @@ def _install() -> None:
         record: Recorder | None = kwargs.pop("attention_recorder", None)
         if record is not None:
             record(_describe(layer, kwargs), *_by_token(key, value))
-        if "packed_attention" not in kwargs:
+        if kwargs.get("packed_attention") is None:
             return plain(layer, query, key, value, *args, **kwargs)
         # A compiled layer brings a `run_packed` that the compiler leaves alone.
         return kwargs.get("run_packed", run_packed)(layer, query, key, value, kwargs), None

@@ -18,7 +18,7 @@ from p2prl.recipe.sections import LearnerSection
 
 BUS_BYTES = 10e9  # per second, between RAM and GPU
 ADAPTER_BYTES = 4  # A trainer holds its adapters in float32.
-MERGE_BYTES = 20  # A gaming card could move so many bytes while it merges one weight, since its float64 is slow.
+MERGE_BYTES = 80  # An uncompiled merge reads and writes so many bytes of the GPU's memory for each weight.
 DEQUANTISE_BYTES = 2.6  # Turning a weight of 4 bits into bf16 reads and writes so many.
 
 
