@@ -10,7 +10,7 @@ from functools import partial
 
 from p2prl.config import NodeConfig
 from p2prl.core.fitness import Fitness
-from p2prl.core.gate import Gate
+from p2prl.core.gate import LINEAGE, Gate
 from p2prl.core.helper_list import Helpers
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members
@@ -168,6 +168,7 @@ def make_context(
         up=config.swarm.up or None,
         down=config.swarm.down or None,
         cpu=cpu,
+        may_stream=lambda method: method == LINEAGE or not pause.refuses_streams,  # Members must learn of a successor.
     )
     return NodeContext(
         identity=identity,

@@ -80,8 +80,13 @@ class Pause:
 
     @property
     def uploads(self) -> bool:
-        """Whether peers get files from this node."""
+        """Whether this node offers its versions and groups to peers."""
         return self.current is None or self._clock.monotonic() - self._paused_since < HAND_OVER_S
+
+    @property
+    def refuses_streams(self) -> bool:
+        """Whether the user's pause or limit forbids every upload. A node that the swarm paused still helps newcomers in."""
+        return not self.uploads and self.current not in (NOT_NEEDED, self._successor_pause)
 
     def drain(self) -> None:
         """Start no new work from now on."""

@@ -117,7 +117,8 @@ class Digests:
         request = codec.decode(body, DigestRequest)
         self._peers.heard(peer)
         versions = self._versions
-        missing = self._groups.pulls.missing(request.prefixes)
+        # A node that follows no versions never learns that its groups are used or too old, and would offer them forever.
+        missing = () if self._context.pause.saves_traffic else self._groups.pulls.missing(request.prefixes)
         offers = tuple(Offer(worker, header) for worker, header in islice(missing, MAX_OFFERS))
         return codec.encode(DigestReply(offers, versions.head, versions.head_id, versions.num_groups))
 
@@ -258,8 +259,10 @@ class GroupExchange:
         return reply
 
     def _announce_to_new_validators(self) -> None:
+        """A paused node has no validators, so it announces nothing until it resumes, and then all that waits."""
+        context = self._context
         before = self._validators
-        self._validators = self._leadership.validators() - {self._context.me}
+        self._validators = self._leadership.validators() - {context.me} if context.pause.uploads else frozenset[str]()
         self._pull_only &= self._validators
         if new := self._validators - before:
             self.announce([row.header for row in self._groups.own_waiting()], new)

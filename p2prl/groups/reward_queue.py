@@ -92,7 +92,9 @@ class RewardExchange:
         while True:
             await asyncio.sleep(STANDBY_ASKS_S if leadership.stands_by() else WORKER_ASKS_S)
             leader = leadership.leader
-            if leader in ("", self._context.me) or not (wanted := self._groups.take_wanted_rewards(MAX_ASKED)):
+            if leader in ("", self._context.me) or self._context.pause.saves_traffic:
+                continue
+            if not (wanted := self._groups.take_wanted_rewards(MAX_ASKED)):
                 continue
             try:
                 async with asyncio.timeout(ASK_TIMEOUT_S):

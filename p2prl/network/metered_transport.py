@@ -15,7 +15,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 
-from p2prl.errors import PeerError
+from p2prl.errors import PeerError, Unreachable
 from p2prl.network.addresses import LAN
 from p2prl.network.limits import (
     NEWCOMER_ONE_IN,
@@ -51,7 +51,10 @@ DOWN_ITEM_S = 0.02
 
 
 class MeteredTransport:
-    """`up` and `down` are caps in bytes a second, None for no cap. `cpu` gives this thread's CPU seconds."""
+    """`up` and `down` are caps in bytes a second, None for no cap. `cpu` gives this thread's CPU seconds.
+
+    While `may_stream` is false for a method, its streams are refused, and those under way end.
+    """
 
     def __init__(
         self,
@@ -64,8 +67,10 @@ class MeteredTransport:
         down: float | None = None,
         limit_key: Callable[[str], str] = lambda peer: peer,
         cpu: Callable[[], float] = lambda: 0.0,
+        may_stream: Callable[[str], bool] = lambda method: True,
     ) -> None:
         self._inner = inner
+        self._may_stream = may_stream
         self._now = clock.monotonic
         self.limit_key = limit_key
         self.peer_id = inner.peer_id
@@ -147,12 +152,18 @@ class MeteredTransport:
         self._inner.serve(method, limited)
 
     def serve_stream(self, method: str, handler: StreamHandler) -> None:
+        def check_pause() -> None:
+            if not self._may_stream(method):
+                raise Unreachable("this node is paused")
+
         async def limited(peer: str, body: bytes) -> AsyncIterator[bytes]:
             async with self._admitted(peer, method, body, self._streams), closing(handler(peer, body)) as items:
+                check_pause()
                 # Later items cost in proportion to their bytes, which the peer must take.
                 item = await self._loop_time.run(self.limit_key(peer), self.is_new(peer), partial(_next, items))
                 while item is not None:
                     await self._wait_for_cap(peer, len(item))
+                    check_pause()
                     self._meter.sent(method, len(item), peer)
                     yield item
                     if self.network(peer) != LAN:
