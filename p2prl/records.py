@@ -26,6 +26,7 @@ MAX_STRIKES = STRIKES_PER_MEMBER * MAX_COMMITTEE
 MAX_HELPERS = 512  # Their list must fit into one call.
 MAX_SCREENED_OUT = 4096  # groups of one version
 MAX_ANCESTORS = 1024
+MAX_HELPER_LISTS = 16  # So many can hold side by side, if each was signed without knowledge of the others.
 MAX_FOLLOWED = 64
 MAX_MEMBERS = 512  # of each kind in a `MemberList`, which must fit into one call
 MAX_GROUP_SIZE = 256
@@ -318,6 +319,14 @@ class Lease(Wire, frozen=True):
     rations: Annotated[tuple[Count, ...], Meta(max_length=16)] = ()  # see `allocation.quota`
 
 
+ListMark = Annotated[bytes, Meta(min_length=12, max_length=12)]
+
+
+def list_mark(number: int, signed_id: bytes) -> bytes:
+    """Return the short name of a signed roster or list of helpers. Such names sort by the lists' numbers."""
+    return number.to_bytes(8) + signed_id[:4]
+
+
 class RosterLearner(Wire, frozen=True):
     """A peer that may vote, lead and publish versions until `expires_at`, in unix seconds."""
 
@@ -337,6 +346,8 @@ class Roster(Wire, frozen=True):
     go_on_from: Hash = bytes(32)
     since: Count = 0
     all_learn: bool = False  # among friends, whose owner signs a roster only to choose a version
+    # These are the latest rosters that the founder knew of. A second machine may lack some.
+    follows: Annotated[tuple[ListMark, ...], Meta(max_length=MAX_FOLLOWED)] = ()
 
     def covers(self, learner: str, number: int) -> bool:
         """Whether a version after `go_on_from` is valid, given its learner and the number of that learner's roster."""
@@ -352,6 +363,8 @@ class HelperList(Wire, frozen=True):
     helpers: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_HELPERS)]
     # These were revoked last. Their offers are not accepted again in bulk.
     revoked: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_HELPERS)] = ()
+    # These are the latest lists that the founder knew of. A second machine may lack some.
+    follows: Annotated[tuple[ListMark, ...], Meta(max_length=MAX_FOLLOWED)] = ()
 
 
 class MemberList(Wire, frozen=True):

@@ -16,6 +16,7 @@ from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members
 from p2prl.core.pause import Pause
 from p2prl.core.roster import Rosters
+from p2prl.errors import ConfigError
 from p2prl.founder_code.consent import may_score
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport
@@ -102,6 +103,14 @@ class NodeContext:
     @property
     def generates(self) -> bool:
         return self.config.node.role in ("full", "rollout") and not self.recipe.is_outdated
+
+    def founder_key(self) -> Identity | None:
+        """Return the key of this swarm's founder, unless it is kept elsewhere."""
+        try:
+            key = Identity.load(self.home.founder)
+        except ConfigError:
+            return None
+        return key if key.peer_id == self.rosters.founder else None
 
     def shuts_out(self, peer: str) -> bool:
         """Whether the owner has shut this peer out, so that nothing which it has sent may be trained on."""

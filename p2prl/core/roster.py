@@ -6,7 +6,8 @@ signs rosters too, but only to roll the run back or to pin a version after a rem
 
 The roster with the highest number wins. Different rosters with the same number are called twins. They arise when the
 founder signs from a backup or a second machine, so both are intended and they are merged. A roster is written to disk
-before it is used, so a restart never reverts to an older one.
+before it is used, so a restart never reverts to an older one. It names the rosters that its signer knew of. If one from
+another machine would undo or lose a revocation, whoever has the founder's key signs a roster with the changes of both.
 
 A roster can also roll the run back: `go_on_from` is the manifest id of the version to resume from, and `since` is the
 number of the roster that ordered it.
@@ -22,7 +23,7 @@ import msgspec
 from p2prl.core.members import Members
 from p2prl.errors import BadRecord, BadSignature, PeerError, Stale, StoreError
 from p2prl.recipe import Recipe
-from p2prl.records import Hash, Manifest, Roster, RosterLearner
+from p2prl.records import MAX_FOLLOWED, Hash, Manifest, Roster, RosterLearner, list_mark
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
 from p2prl.runtime.identity import Identity
@@ -171,10 +172,7 @@ class Rosters:
 
     def take(self, data: bytes, *, is_from_file: bool = False) -> RosterOutcome:
         """Verify a roster, and adopt it if it is newer or a twin. Raises PeerError if it is invalid, or StoreError."""
-        signed = codec.verify_record(data, Roster, self.swarm)
-        is_own_file = self._recipe.invite_only and self._members is None  # the node has checked it
-        if signed.signer != (self._members.owner if self._members else self.founder) and not is_own_file:
-            raise BadSignature(f"a roster that {signed.signer} signed, not the founder")
+        signed = self._verified(data)
         mark = mark_of(signed.record, signed.id)
         if mark in self._twins:
             return RosterOutcome.KNOWN
@@ -199,6 +197,44 @@ class Rosters:
         self._activate(roster)
         self.on_change()
         return RosterOutcome.TWIN if is_twin else RosterOutcome.NEW
+
+    def conflicts(self, data: bytes) -> bool:
+        """Whether the newer of this roster and ours overlooks a revocation or rollback of the other. Raises PeerError."""
+        signed = self._verified(data)
+        theirs = (list_mark(signed.record.number, signed.id), signed.record)
+        ours = [(list_mark(roster.number, mark[8:]), roster) for mark, (roster, _) in self._twins.items()]
+        if signed.record.number > self.number:
+            return any(_overlooks(signed.record, *each) for each in ours)
+        return signed.record.number < self.number and all(_overlooks(roster, *theirs) for _, roster in ours)
+
+    def sign(self, roster: Roster, founder: Identity, also_known: Sequence[bytes] = ()) -> None:
+        """Sign and store a roster that follows those in force, and those with the marks `also_known`. Raises StoreError."""
+        known = {*also_known}
+        for mark, (twin, _) in self._twins.items():
+            known |= {list_mark(twin.number, mark[8:]), *twin.follows}
+        roster = msgspec.structs.replace(roster, follows=tuple(sorted(known)[-MAX_FOLLOWED:]))
+        self.take(codec.sign_record(roster, founder, self.swarm))
+
+    def reconcile(self, data: bytes, founder: Identity) -> None:
+        """Sign a roster that has the changes of a conflicting one and of ours. Raises PeerError or StoreError."""
+        signed = self._verified(data)
+        other = signed.record
+        ours = merged([twin for twin, _ in self._twins.values()])
+        both = merged([ours, other])
+        learners = both.learners
+        for one, second in ((ours, other), (other, ours)):
+            if _rolls_back_alone(one, second):  # A rollback drops the revoked learners, so it names all that may stay.
+                listed = {learner.peer_id for learner in one.learners}
+                learners = tuple(learner for learner in learners if learner.peer_id in listed)
+        roster = msgspec.structs.replace(both, number=max(self.number, other.number) + 1, learners=learners)
+        self.sign(roster, founder, (*other.follows, list_mark(other.number, signed.id)))
+
+    def _verified(self, data: bytes) -> codec.SignedRecord[Roster]:
+        signed = codec.verify_record(data, Roster, self.swarm)
+        is_own_file = self._recipe.invite_only and self._members is None  # the node has checked it
+        if signed.signer != (self._members.owner if self._members else self.founder) and not is_own_file:
+            raise BadSignature(f"a roster that {signed.signer} signed, not the founder")
+        return signed
 
     def go_on_from(self, manifest_id: Hash, owner: Identity) -> None:
         """Among friends, sign a roster that discards all versions but this one and its ancestors. Raises StoreError."""
@@ -232,6 +268,25 @@ class Rosters:
             replace_file(self._path, self.signed)
         self._file_mtime_ns = mtime_ns(self._path)
         return outcome
+
+
+def _overlooks(later: Roster, earlier_mark: bytes, earlier: Roster) -> bool:
+    """Whether a roster was signed without knowledge of an earlier one, and lacks a revocation or the rollback of that.
+
+    A roster does not tell whether it knew those that are older than all which it names.
+    """
+    is_too_old = not later.follows or earlier_mark[:8] < min(later.follows)[:8]
+    if is_too_old or earlier_mark in later.follows:
+        return False
+    revoked = {learner.peer_id for learner in earlier.learners if not learner.expires_at}
+    undoes_revocation = any(learner.expires_at and learner.peer_id in revoked for learner in later.learners)
+    return undoes_revocation or _rolls_back_alone(earlier, later)
+
+
+def _rolls_back_alone(roster: Roster, other: Roster) -> bool:
+    """Whether a roster has a rollback from after the last roster that both follow."""
+    last_shared = max({*roster.follows} & {*other.follows}, default=b"")
+    return roster.since > int.from_bytes(last_shared[:8])
 
 
 def merged(twins: Sequence[Roster]) -> Roster:

@@ -45,7 +45,7 @@ from p2prl.peers.meeting_loop import MeetingLoop
 from p2prl.peers.record_exchange import RecordExchange
 from p2prl.peers.roster_exchange import RosterExchange
 from p2prl.peers.store import Peers
-from p2prl.records import WIRE_SCHEMAS, Count, Hello, Version, Wire
+from p2prl.records import MAX_HELPER_LISTS, WIRE_SCHEMAS, Count, Hello, ListMark, Version, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.releases import NOTICES
 
@@ -111,7 +111,8 @@ class Pong(Wire, frozen=True):
     sequence: Count = 0
     twins: Annotated[bytes, Meta(max_length=32)] = b""  # identifies conflicting rosters with the same number
     tokens_per_s: Count | None = None  # generated in the last minute; only for display
-    helpers: Count = 0  # the number of its list of helpers
+    helpers: Count = 0  # the number of its newest list of helpers
+    helper_lists: Annotated[tuple[ListMark, ...], Meta(max_length=MAX_HELPER_LISTS)] = ()  # all that are in force
 
 
 async def greet_as_visitor(transport: Transport, peer: str, swarm: bytes, now: float) -> Hello:
@@ -295,6 +296,7 @@ class PeersLoop:
             twins=context.rosters.twins_mark,
             tokens_per_s=context.measures.rollout_speed,
             helpers=context.helpers.number,
+            helper_lists=context.helpers.marks,
         )
         return codec.encode(pong)
 
@@ -451,7 +453,7 @@ class PeersLoop:
             self._offsets.pop(peer, None)  # the newest comes last
             self._offsets[peer] = offset_s
         await self._rosters.compare(peer, pong.roster, pong.twins)
-        await self._helpers.compare(peer, pong.helpers)
+        await self._helpers.compare(peer, pong.helpers, pong.helper_lists)
 
     def _failed(self, peer: str, error: PeerError) -> None:
         self._greeted.pop(peer, None)  # the next run of it may be another release

@@ -54,11 +54,23 @@ class RosterExchange:
             return
         data = await self._context.transport.call(peer, METHOD, b"", timeout_s=3.0)
         try:
-            self._report(self._rosters.take(data))
+            self._report(self._take(data))
         except BadRecord as error:
             raise BadRecord(f"sent an invalid roster: {error}", peer=peer) from None
         if self._rosters.mark < mark:
             raise BadRecord("names a newer roster than it has", peer=peer)
+
+    def _take(self, data: bytes) -> RosterOutcome:
+        """The founder's node keeps a revocation that a roster from the founder's other machine overlooks."""
+        rosters = self._rosters
+        if rosters.founder and rosters.conflicts(data) and (founder := self._context.founder_key()):
+            rosters.reconcile(data, founder)
+            self._context.log.warning(
+                "two computers signed conflicting rosters, so this node signed one with the changes of both",
+                fix=f"check it: {self._context.home.command} swarm roster",
+            )
+            return RosterOutcome.NEW
+        return rosters.take(data)
 
     def refresh(self) -> None:
         """Load a roster that this node's owner signed or imported, and update the warnings."""

@@ -12,12 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from p2prl.core import helper_list
+from p2prl.core.helper_list import SignedList
 from p2prl.errors import PeerError, StoreError
 from p2prl.leadership import duty
 from p2prl.learner.committee.checks import BARRED_AT
 from p2prl.learner.committee.leader import NOTICE
 from p2prl.node.status.helper_rows import helpers_report
-from p2prl.records import HelperList, VoteRequest
+from p2prl.records import HelperList, VoteRequest, list_mark
 from p2prl.runtime import codec
 from tests.attacks.siege import Siege, besieged, trains_on
 from tests.sim.life import identity_of
@@ -134,7 +135,8 @@ def test_59_gradients_come_only_from_a_volunteer_who_offers_them_while_the_found
         sign(swarm, accept=(1, 2, 4))
         intruder = swarm.lives[3].context
         own_list = HelperList(2**50, (intruder.me,))
-        intruder.helpers._adopt(own_list, codec.sign_record(own_list, intruder.identity, intruder.recipe.root_id))
+        signed = codec.sign_record(own_list, intruder.identity, intruder.recipe.root_id)
+        intruder.helpers._merge(SignedList(list_mark(own_list.number, codec.signed_id(signed)), own_list, signed))
         assert members_of(swarm, await versions_in(swarm, 120)) == {0, 1, 2}
         assert swarm.lives[0].context.log.faults.of(intruder.me) and not swarm.lives[1].context.may_score
         before = swarm.lives[0].context.helpers.signed

@@ -60,6 +60,7 @@ from p2prl.records import Roster
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import FRIENDS_PROGRAM
 from p2prl.runtime.text import counted
 from p2prl.runtime.toml_model import decode_toml
 
@@ -163,7 +164,7 @@ def roster(
     recipe, _ = find_public_recipe(home, name)
     rosters = open_rosters(home, recipe)
     if text is not None:
-        _take_signed(home, recipe, rosters, text)
+        _take_signed(home, recipe, rosters, text, key)
     if add or renew or step:
         check_peers(add)
         until = time.time() + days * DAY_S
@@ -174,8 +175,8 @@ def roster(
             echo("A learner leads only if its owner agrees to the reward code: p2prl run --trust-code", err=True)
     elif out is not None:
         _newest(rosters)
-        accepted = Helpers(recipe, home).signed
-        write_signed(out, *([to_text(accepted, HELPERS_HEAD)] if accepted else []), to_text(rosters.signed))
+        lists = (to_text(each.data, HELPERS_HEAD) for each in Helpers(recipe, home).lists)
+        write_signed(out, *lists, *map(to_text, rosters.twins))
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **_facts(home, recipe, rosters)})
     else:
@@ -183,36 +184,75 @@ def roster(
         echo(roster_table(rosters))
 
 
-def _take_signed(home: Home, recipe: Recipe, rosters: Rosters, given: str) -> None:
-    """Take a roster, a list of helpers or both, from a text or a file."""
+def _take_signed(home: Home, recipe: Recipe, rosters: Rosters, given: str, key: Path | None) -> None:
+    """Take rosters and lists of helpers from a text or a file. Raises ConfigError for those that were not taken."""
     try:
         text = decode_toml(Path(given).read_bytes()) if Path(given[:255]).is_file() else given
     except (OSError, UnicodeError) as error:
         raise ConfigError(f"can't read {given}: {error}") from None
-    try:
-        for line in text.split() or [""]:
+    refusals = []
+    for line in text.split() or [""]:
+        try:
             if line.startswith(HELPERS_HEAD):
-                _take_helpers(Helpers(recipe, home), from_text(line, HELPERS_HEAD))
+                _take_helpers(home, Helpers(recipe, home), from_text(line, HELPERS_HEAD))
             else:
-                _take_roster(home, rosters, from_text(line))
-    except PeerError as error:
-        raise ConfigError(f"this roster was not signed by the founder of {recipe.name}: {error}") from None
+                _take_roster(home, recipe, rosters, from_text(line), key)
+        except PeerError as error:
+            raise ConfigError(f"this roster was not signed by the founder of {recipe.name}: {error}") from None
+        except ConfigError as error:  # A later line may still have a revocation.
+            refusals.append(str(error))
+    if refusals:
+        raise ConfigError(". Also, ".join(dict.fromkeys(refusals)))
 
 
-def _take_helpers(known: Helpers, signed: bytes) -> None:
+def _how_to_update_signer(home: Home) -> str:
+    return (
+        f"Write this home's lists with `{home.command} swarm roster --out FILE`, and take them on the computer that "
+        f"signs with `{FRIENDS_PROGRAM} swarm roster FILE --key KEY --out NEW`"
+    )
+
+
+def _take_helpers(home: Home, known: Helpers, signed: bytes) -> None:
     before = known.accepted
-    verb = "Took a" if known.take(signed) else "This list is not newer than the"
-    echo(f"{verb} list of {counted(len(known.accepted), 'helper')}.", err=True)
-    for change, peers in (("adds", known.accepted - before), ("drops", before - known.accepted)):
+    if not known.take(signed):
+        raise ConfigError(
+            f"the list of helpers was not taken, since a newer one here replaces it. {_how_to_update_signer(home)}"
+        )
+    echo(f"Took a list of helpers. The swarm has {counted(len(known.accepted), 'helper')}.", err=True)
+    named = {peer for each in known.lists for peer in each.record.helpers}
+    changes = {
+        "It adds": known.accepted - before,
+        "It drops": before - known.accepted,
+        "Another list has revoked these, and that holds:": named - known.accepted - before,
+    }
+    for change, peers in changes.items():
         if peers:
-            echo(f"It {change} {', '.join(sorted(map(friendly_name, peers)))}.", err=True)
+            echo(f"{change} {', '.join(sorted(map(friendly_name, peers)))}.", err=True)
 
 
-def _take_roster(home: Home, rosters: Rosters, signed: bytes) -> None:
+def _take_roster(home: Home, recipe: Recipe, rosters: Rosters, signed: bytes, key: Path | None) -> None:
+    if rosters.conflicts(signed):
+        if not (key or home.founder.exists()):
+            raise ConfigError(
+                "the roster was not taken: it and the one here were signed without knowledge of each other, so a "
+                f"revocation or a rollback would be lost. {_how_to_update_signer(home)}. NEW then has the changes of both"
+            )
+        rosters.reconcile(signed, founder_key(home, recipe, key))
+        echo(
+            f"That roster and the one here were signed without knowledge of each other. Signed roster {rosters.number}, "
+            "which has the revocations of both. If you went back to a version that the swarm has not returned to, "
+            "repeat --go-on-from.",
+            err=True,
+        )
+        return
     outcome = rosters.take(signed)
+    if outcome is RosterOutcome.OLDER:
+        raise ConfigError(
+            f"the roster was not taken, since roster {rosters.number} here is newer. {_how_to_update_signer(home)}. "
+            "Then repeat your change there"
+        )
+    echo(f"{'This home already has' if outcome is RosterOutcome.KNOWN else 'Took'} roster {rosters.number}.", err=True)
     # A twin is a different roster with the same serial number.
-    verb = "Took" if outcome in (RosterOutcome.NEW, RosterOutcome.TWIN) else "This roster is not newer than"
-    echo(f"{verb} roster {rosters.number}.", err=True)
     if outcome is RosterOutcome.TWIN:
         echo(
             "The founder signed two different rosters with that number. All nodes merge them as shown here; to be "

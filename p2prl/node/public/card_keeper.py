@@ -7,7 +7,6 @@ import msgspec
 
 from p2prl.core.context import NodeContext
 from p2prl.network.addresses import is_public, peer_of
-from p2prl.node.status.helper_rows import founder_key_here
 from p2prl.peers.cards import MAX_ADDRESSES, Cards, read_card, swarm_card
 from p2prl.peers.meeting import consent
 from p2prl.runtime import codec
@@ -58,7 +57,7 @@ def renew_card(context: NodeContext) -> bool:
     if listed is None or addresses == listed.card.addresses:
         context.log.clear(NOTICE)
         return False
-    if (founder := founder_key_here(context)) is None:
+    if (founder := context.founder_key()) is None:
         fix = f"the swarm's founder must sign a new one: {FRIENDS_PROGRAM} swarm card"
         context.log.notice(NOTICE, "the swarm's card names this node at an address that it no longer has", fix)
         return False

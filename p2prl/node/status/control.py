@@ -19,7 +19,7 @@ from p2prl.node.report import examples_of, make_report
 from p2prl.node.run_rows import run_rows
 from p2prl.node.status import status as snapshot
 from p2prl.node.status.credit import Credits
-from p2prl.node.status.helper_rows import founder_key_here, helpers_report
+from p2prl.node.status.helper_rows import helpers_report
 from p2prl.node.status.peer_rows import peer_rows
 from p2prl.node.status.usage import UsageMeter
 from p2prl.node.storage.stored_versions import read_versions
@@ -146,7 +146,7 @@ class Control:
 
     def sign_helpers(self, accept: tuple[str, ...], revoke: tuple[str, ...]) -> None:
         context = self._context
-        if (founder := founder_key_here(context)) is None:
+        if (founder := context.founder_key()) is None:
             raise ConfigError(
                 f"the founder's key is not in this home. Use: {context.home.command} swarm accept --key FILE"
             )

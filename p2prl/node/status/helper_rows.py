@@ -2,9 +2,7 @@
 
 from p2prl.core.context import NodeContext
 from p2prl.core.helper_list import Helpers
-from p2prl.errors import ConfigError
 from p2prl.node.stores import Stores
-from p2prl.runtime.identity import Identity
 from p2prl.telemetry.status import HelperRow, HelpersReport
 
 
@@ -26,16 +24,7 @@ def helpers_report(stores: Stores) -> HelpersReport:
                 run_groups=stores.contributors.groups_of(peer),
             )
         )
-    return HelpersReport(helpers=tuple(rows), has_key=founder_key_here(context) is not None)
-
-
-def founder_key_here(context: NodeContext) -> Identity | None:
-    """Return the key of this swarm's founder, unless it is kept elsewhere."""
-    try:
-        key = Identity.load(context.home.founder)
-    except ConfigError:
-        return None
-    return key if key.peer_id == context.rosters.founder else None
+    return HelpersReport(helpers=tuple(rows), has_key=context.founder_key() is not None)
 
 
 def own_state(context: NodeContext) -> str:

@@ -22,7 +22,6 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.upgrade import upgrade
 from p2prl.recipe import Recipe
 from p2prl.records import Hash
-from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity, is_peer_id
 from p2prl.runtime.paths import Home
@@ -97,7 +96,7 @@ def sign_roster(
 ) -> None:
     """Sign the next roster into the home, where a running node finds it. `make_roster` explains the changes."""
     roster = make_roster(rosters.newest, time.time(), until=until, add=add, revoke=revoke, go_on_from=go_on_from)
-    rosters.take(codec.sign_record(roster, founder, rosters.swarm))
+    rosters.sign(roster, founder)
 
 
 def revoke_in_lineage(home: Home, recipe: Recipe, founder: Identity, peers: Collection[str]) -> list[Recipe]:

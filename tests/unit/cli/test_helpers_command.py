@@ -9,7 +9,7 @@ from p2prl import recipe
 from p2prl.cli.swarm import accept, commands
 from p2prl.core.helper_list import Helpers
 from p2prl.network.transport import MAX_CALL_BYTES
-from p2prl.records import MAX_HELPERS, HelperList
+from p2prl.records import MAX_FOLLOWED, MAX_HELPERS, HelperList
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
@@ -19,7 +19,7 @@ from tests.e2e.recipe_files import write_recipe
 from tests.successors import successor_of
 from tests.unit.cli.test_swarm_command import p2prl, rosters_of
 
-ANN, BOB, EVE = (factories.identity(number).peer_id for number in (1, 2, 3))
+ANN, BOB, EVE, CARL, DORA = (factories.identity(number).peer_id for number in range(1, 6))
 SUMS = ("--recipe", "sums")
 
 
@@ -79,7 +79,72 @@ def test_an_offline_key_revokes_a_helper_and_goes_back_with_one_file(tmp_path, e
     file.write_text(file.read_text(), encoding, newline=newline)
     p2prl(node, "roster", str(file), *SUMS)
     assert helpers_of(node).accepted == {BOB} and rosters_of(node, "sums").newest.since == 2
-    assert "not newer" in p2prl(node, "roster", first, *SUMS).output and helpers_of(node).accepted == {BOB}
+    p2prl(node, "roster", str(file), *SUMS)  # Both are in force, so a script may repeat this.
+    assert "not taken" in p2prl(node, "roster", first, *SUMS, fails=True).output and helpers_of(node).accepted == {BOB}
+
+
+def with_laptop(tmp_path):
+    """Return a node with the learners Ann and Bob, a copy of its home, and the options for the key."""
+    key = (*SUMS, "--key", str(tmp_path / "founder.key"))
+    node = found(tmp_path, "--learner", ANN, "--learner", BOB, *key[2:])
+    return node, shutil.copytree(node, tmp_path / "b"), key
+
+
+def test_lists_of_helpers_from_two_computers_keep_the_revocations_of_both(tmp_path):
+    node, laptop, key = with_laptop(tmp_path)
+    file = str(tmp_path / "signed.txt")
+    p2prl(node, "accept", EVE, CARL, *key, "--out", file)
+    p2prl(laptop, "roster", file, *SUMS)
+    p2prl(node, "revoke", EVE, *key)
+    p2prl(node, "accept", DORA, *key)
+    p2prl(laptop, "revoke", CARL, *key, "--out", file)
+    p2prl(node, "roster", file, *SUMS)
+    assert helpers_of(node).accepted == {DORA} and {*helpers_of(node).revoked} == {EVE, CARL}
+    p2prl(node, "roster", *SUMS, "--out", file)
+    p2prl(laptop, "roster", file, *SUMS)
+    p2prl(laptop, "accept", EVE, *key, "--out", file)  # This time, the founder knows of the revocation.
+    p2prl(node, "roster", file, *SUMS)
+    assert helpers_of(node).accepted == {DORA, EVE} and len(helpers_of(node).lists) == 1
+
+
+@pytest.mark.parametrize("goes_back", [(), ("--go-on-from", 64 * "0")])
+@pytest.mark.parametrize("ahead", ["node", "laptop"])
+def test_rosters_from_two_computers_keep_the_revocations_of_both(tmp_path, ahead, goes_back):
+    node, laptop, key = with_laptop(tmp_path)
+    file = str(tmp_path / "signed.txt")
+    p2prl(node, "revoke", ANN, *key, *goes_back)
+    p2prl(laptop, "revoke", BOB, *key)
+    p2prl(node if ahead == "node" else laptop, "roster", "--renew", *key)
+    p2prl(laptop, "roster", *SUMS, "--out", file)
+    assert "not taken" in p2prl(node, "roster", file, *SUMS, fails=True).output
+    assert rosters_of(node, "sums").learners() == (BOB,)
+    p2prl(node, "roster", *SUMS, "--out", file)
+    p2prl(laptop, "roster", file, *key, "--out", file)
+    p2prl(node, "roster", file, *SUMS)
+    assert not rosters_of(node, "sums").learners() and bool(rosters_of(node, "sums").newest.since) == bool(goes_back)
+    p2prl(laptop, "roster", "--add", ANN, *key, "--out", file)
+    p2prl(node, "roster", file, *SUMS)
+    assert rosters_of(node, "sums").learners() == (ANN,)
+
+
+def test_an_older_roster_fails_but_the_list_of_helpers_beside_it_is_taken(tmp_path):
+    node, laptop, key = with_laptop(tmp_path)
+    file = str(tmp_path / "signed.txt")
+    p2prl(node, "roster", "--renew", *key)
+    p2prl(laptop, "accept", EVE, *key)
+    p2prl(laptop, "roster", *SUMS, "--out", file)
+    assert "roster 2 here is newer" in p2prl(node, "roster", file, *SUMS, fails=True).output
+    assert helpers_of(node).accepted == {EVE}
+
+
+def test_an_old_list_stays_replaced_after_any_number_of_later_ones(tmp_path):
+    root = found(tmp_path)
+    helpers, founder = helpers_of(root), Identity.load(Home.locate(root).founder)
+    helpers.sign(founder, 0, revoke=[ANN])
+    old = helpers.signed
+    for _ in range(MAX_FOLLOWED + 2):
+        helpers.sign(founder, 0, accept=[ANN])
+        assert not helpers.take(old) and helpers.accepted == {ANN}
 
 
 def test_the_list_survives_damage_while_the_node_runs_and_holds_in_a_successor(tmp_path):
@@ -102,7 +167,7 @@ def test_the_longest_list_fits_into_a_call_and_a_longer_one_is_refused(tmp_path)
     p2prl(root, "accept", *crowd[1:], *SUMS)
     assert "Revoke some" in p2prl(root, "accept", crowd[0], *SUMS, fails=True).output
     assert len(helpers_of(root).accepted) == MAX_HELPERS
-    longest = HelperList(2**53, tuple(crowd[1:]), tuple(crowd[1:]))
+    longest = HelperList(2**53, tuple(crowd[1:]), tuple(crowd[1:]), (bytes(12),) * MAX_FOLLOWED)
     assert len(codec.sign_record(longest, factories.identity(1), bytes(32))) < min(
         codec.limit_of(HelperList), MAX_CALL_BYTES
     )

@@ -45,14 +45,11 @@ def test_a_paused_node_offers_and_uploads_nothing_and_works_again_afterwards(sto
 
         transport.serve_stream("file", lambda peer, body: download())
         resume = stop(life.context.pause)
-        for expected in ([b"first"], []):  # One stream is under way when the pause begins, and one comes later.
-            items = []
+        under_way = leader.transport.stream(life.context.me, "file", b"", item_timeout_s=60, max_bytes=99)
+        assert await anext(under_way) == b"first"
+        for stream in (under_way, leader.transport.stream(life.context.me, "file", b"", max_bytes=99)):
             with pytest.raises(Unreachable, match="paused"):
-                async for item in leader.transport.stream(
-                    life.context.me, "file", b"", item_timeout_s=60, max_bytes=99
-                ):
-                    items.append(item)
-            assert items == expected
+                await anext(stream)
         before = Counter(transport.traffic().sent)
         await asyncio.sleep(WATCHED_S)
         sent = Counter(transport.traffic().sent) - before
