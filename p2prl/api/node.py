@@ -185,7 +185,10 @@ class Node:
     def export(
         self, folder: str | PathLike[str], *, version: int | None = None, best: bool = False, adapter: bool = False
     ) -> Export:
-        """Write a version, by default the newest or a clearly better one, into an empty folder. `adapter`: only LoRA's."""
+        """Write a version, by default the newest or a clearly better one, into an empty folder. `adapter`: only LoRA's.
+
+        Where the default is the base model or is known to be old, this raises ConfigError unless `version` names it.
+        """
         from p2prl.operations.runs.export import ExportRequest, export
 
         request = ExportRequest(folder=Path(folder), recipe=self._run, step=_step(version), best=best, adapter=adapter)

@@ -237,6 +237,13 @@ class Leadership:
         return self._signed_lease if self.leader else b""
 
     @property
+    def leaders_step(self) -> int | None:
+        """The step of the leader's head, or None while no leader is known."""
+        if self.leads:
+            return self._versions.head.step
+        return self._lease.head.step if self._lease and self._lease.leader == self.leader else None
+
+    @property
     def newest(self) -> Version:
         """The swarm's newest version: the one that the leader names, unless this node's head is as new."""
         lease = self._lease

@@ -44,10 +44,11 @@ from p2prl.cli.terminal import Terminal
     "--push-to-hub", "repository", metavar="OWNER/NAME", help="Upload the folder to the Hugging Face Hub, too."
 )
 @click.option("--public/--private", help="Whether anybody may see the upload. Default: private.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask before exporting the base model or an old version.")
 @json_command
 def export(
     ctx: click.Context, folder: Path, step: int | None, best: bool, average: int, adapter: bool,
-    repository: str | None, public: bool, run: str, dropped: str, as_json: bool,
+    repository: str | None, public: bool, run: str, dropped: str, yes: bool, as_json: bool,
 ) -> None:  # fmt: skip
     """Write a version as a Hugging Face folder, ready for AutoModelForCausalLM.from_pretrained.
 
@@ -65,6 +66,7 @@ def export(
         repository=repository,
         is_public=public,
         dropped=dropped,
+        is_confirmed=yes,
     )
     written = operation.export(home_of(ctx), request, Terminal())
     if wants_json(ctx, as_json):

@@ -1,12 +1,13 @@
 """Tell a node's owner that its versions may give way to another branch, and when versions or credit are lost."""
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from shlex import quote
 
-from p2prl.errors import PeerError
+from p2prl.errors import PeerError, StoreError
 from p2prl.network.addresses import named_peer
 from p2prl.node.stores import Stores
 from p2prl.records import Hash, Manifest
@@ -65,7 +66,24 @@ class BranchNotices:
                 context.log.clear(CREDIT_DAMAGED)
             self._show_dropped()
             self._show_friends_away()
+            with contextlib.suppress(StoreError):  # A full disk has a notice of its own.
+                self._save_missed_step()
             await asyncio.sleep(POLL_S)
+
+    def _save_missed_step(self) -> None:
+        """Save how far the run is ahead, so that `export` knows it after a stop too. A worker's usual lag does not count."""
+        context = self._context
+        versions = self._stores.versions
+        if (step := self._stores.leadership.leaders_step) is None:
+            return
+        saved = versions.table.missed_step()
+        own_step = versions.head.step if versions.is_head_valid else 0
+        is_left_behind = context.pause.saves_traffic or step - own_step > context.recipe.learner.max_age
+        missed = step if is_left_behind else min(saved, step)
+        if missed <= own_step:
+            missed = 0
+        if missed != saved:
+            versions.table.save_missed_step(missed)
 
     def _show_dropped(self) -> None:
         context = self._context

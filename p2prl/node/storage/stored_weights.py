@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from p2prl.core.lineage import Lineage
 from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.node.storage.stored_chain import StoredChain, reading
 from p2prl.records import Hash, Version
@@ -17,7 +18,7 @@ from p2prl.runtime.paths import Home
 from p2prl.versions.chain.download_plan import WeightSource, cheapest_path, sources_of
 from p2prl.versions.chain.publish_plan import changes_nothing
 from p2prl.versions.chain.recovery import find_recoveries
-from p2prl.versions.chain.table import GOOD_STEP
+from p2prl.versions.chain.table import GOOD_STEP, MISSED_STEP
 from p2prl.versions.transfer.partial import content_path
 from p2prl.versions.weight_files import why_state_invalid
 
@@ -117,13 +118,23 @@ class StoredWeights(StoredChain):
         """Return the newest step; if learners report a regression, the last good one whose weights are here."""
         if not self.chain:
             return self.base.step
-        with reading(self.home.database) as connection:
-            row = connection.execute(
-                "SELECT value FROM marks WHERE name = ?", (swarm_key(GOOD_STEP, self.recipe.swarm_id),)
-            )
-            (good,) = row.fetchone() or (-1,)  # saved by `evaluation.cross_check`
+        good = self._saved_step(GOOD_STEP)  # saved by `evaluation.cross_check`
         here = self.steps_here() if 0 <= good < self.head.step else []
         return max((step for step in here if 0 < step <= good), default=self.head.step)
+
+    def newest_known_step(self) -> int:
+        """Return the highest step that the run is known to have reached: here, at its leader, or where a successor starts."""
+        links = Lineage(self.recipe, self.home).links.values()
+        starts = (link.recipe.start.step for link in links if link.parent == self.recipe)
+        return max(self.head.step, self._saved_step(MISSED_STEP), *starts)
+
+    def _saved_step(self, name: str) -> int:
+        """Return a step from the table `marks`, or -1."""
+        if not self.home.database.is_file():
+            return -1
+        with reading(self.home.database) as connection:
+            row = connection.execute("SELECT value FROM marks WHERE name = ?", (swarm_key(name, self.recipe.swarm_id),))
+            return (row.fetchone() or (-1,))[0]
 
     def _deltas(self) -> dict[Version, list[WeightSource]]:
         """Return the deltas on the disk, by the version that they give."""

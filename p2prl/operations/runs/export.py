@@ -40,6 +40,7 @@ from p2prl.runtime.failure import raise_failure
 from p2prl.runtime.paths import Home
 from p2prl.runtime.program import hub_program
 from p2prl.versions import dropped
+from p2prl.versions.chain.forks import MIN_REPORTED
 
 MAX_REPLY_BYTES = 2**20
 
@@ -57,6 +58,7 @@ class ExportRequest:
     repository: str | None = None
     is_public: bool = False
     dropped: str = ""  # the name or step of a dropped branch's last version
+    is_confirmed: bool = False  # The user takes the default version even if it is the base model or is known to be old.
 
 
 class ExportReply(msgspec.Struct, frozen=True):
@@ -140,24 +142,48 @@ def _find_dropped(versions: StoredVersions, request: ExportRequest) -> tuple[Sto
 
 
 def _choose_step(versions: StoredVersions, request: ExportRequest, reporter: Reporter) -> int:
-    step = request.step
+    """Raises ConfigError for the base model or an old version, unless the user has chosen it or agrees."""
     if request.best:
-        if step is not None or request.average > 1:
+        if request.step is not None or request.average > 1:
             raise ConfigError("--best chooses the version by itself: leave out --version and --average")
         step, reward = versions.best()
         reporter.note(f"version {step} is the best one here: {score_name(versions.recipe)} {reward:.3f}")
         for warning in versions.best_warnings():
             reporter.warn(warning)
-    elif step is None:
-        step = versions.last_good_step()
-        if not step and request.recipe:
-            reporter.warn(f"{request.recipe} has not trained here, so this is its base model. See: p2prl runs")
-        if step < versions.head.step:
-            reporter.note(f"learners report a regression after version {step}; export a later one with --version N")
-        if better := clearly_better(versions, step):
-            reporter.warn(f"{better[1]}. So this is version {better[0]}; for version {step}, add --version {step}")
-            return better[0]
+    elif request.step is None:
+        step = _default_step(versions, reporter)
+    else:
+        return request.step
+    doubts = _doubts(versions, step)
+    for doubt in doubts:
+        reporter.warn(doubt)
+    has_consent = request.is_confirmed or request.best
+    if doubts and not has_consent and not reporter.confirm(f"Export version {step} all the same?"):
+        raise ConfigError(
+            f"nothing was exported, since {', and '.join(doubts)}. To export it all the same, add --yes or "
+            f"--version {step}, or in Python version={step}"
+        )
     return step
+
+
+def _default_step(versions: StoredVersions, reporter: Reporter) -> int:
+    step = versions.last_good_step()
+    if step < versions.head.step:
+        reporter.note(f"learners report a regression after version {step}; export a later one with --version N")
+    if better := clearly_better(versions, step):
+        reporter.warn(f"{better[1]}. So this is version {better[0]}; for version {step}, add --version {step}")
+        return better[0]
+    return step
+
+
+def _doubts(versions: StoredVersions, step: int) -> list[str]:
+    """Return the reasons why a version that was chosen for the user may not be the model that they expect."""
+    name = versions.recipe.name
+    doubts = [] if step else [f"version 0 is the untrained base model of {name}"]
+    newest = versions.newest_known_step()
+    if newest - versions.head.step >= MIN_REPORTED:
+        doubts.append(f"{name} has reached version {newest}, while this node has only got to {versions.head.step}")
+    return doubts
 
 
 def push(folder: Path, repository: str, message: str, *, is_public: bool = False) -> str:

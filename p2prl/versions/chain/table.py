@@ -181,6 +181,7 @@ def _is_unfinished(file: BinaryIO, offset: int) -> bool:
 
 # Key, in the key-value table `marks`, of the step that is preferred while newer versions are suspect.
 GOOD_STEP = "good_step"
+MISSED_STEP = "missed_step"  # This is the key of the step that the leader reached while this node did not keep up.
 # Older releases had one head for all recipes. It is used when the swarm has none of its own.
 HEAD = "SELECT value FROM marks WHERE name IN (?, 'head') ORDER BY name = 'head' LIMIT 1"
 SLACK_BYTES = 6 * 2**20  # by which the journal grows before it is written anew
@@ -278,6 +279,13 @@ class ManifestTable:
         """Return the id that `save_head` saved last, or b"". `swarm` names another recipe."""
         rows = self._database.run(HEAD, (swarm_key("head", swarm or self._swarm),))
         return bytes(rows[0][0]) if rows else b""
+
+    def missed_step(self) -> int:
+        rows = self._database.run("SELECT value FROM marks WHERE name = ?", (swarm_key(MISSED_STEP, self._swarm),))
+        return rows[0][0] if rows else 0
+
+    def save_missed_step(self, step: int) -> None:
+        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (swarm_key(MISSED_STEP, self._swarm), step))
 
     def sync(self) -> None:
         """Wait until the saved manifests would survive a power cut. Blocks: call it in a thread."""

@@ -22,12 +22,13 @@ from p2prl.models.export import export as exporting
 from p2prl.models.state import state_hash
 from p2prl.models.tensors import read_state
 from p2prl.node.storage.stored_versions import read_versions
+from p2prl.operations.reporter import Reporter
 from p2prl.operations.runs import export
 from p2prl.operations.runs.export import push, run_child
 from p2prl.runtime import codec
 from p2prl.runtime.database import open_database, swarm_key
 from p2prl.runtime.paths import Home
-from p2prl.versions.chain.table import GOOD_STEP
+from p2prl.versions.chain.table import GOOD_STEP, MISSED_STEP
 from p2prl.versions.deltas import delta
 from p2prl.versions.transfer.partial import content_path
 from tests import factories
@@ -191,11 +192,30 @@ def test_a_delta_that_the_node_deletes_meanwhile_gives_a_clear_error(home: Home,
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("child_is_here")
-def test_version_0_needs_no_store(home: Home, tmp_path: Path) -> None:
-    result = p2prl(home, "export", str(tmp_path / "out"))
+@pytest.mark.parametrize("consent", [("--version", "0"), ("--yes",)])
+def test_version_0_needs_consent_but_no_store(home: Home, tmp_path: Path, consent: tuple[str, ...]) -> None:
+    refused = p2prl(home, "export", str(tmp_path / "out"))
+    assert refused.exit_code == 2 and "base model" in refused.output and not (tmp_path / "out").exists()
+    result = p2prl(home, "export", str(tmp_path / "out"), *consent)
     assert result.exit_code == 0 and f"has the weights of version {BASE}" in result.stdout, result.output
     assert weights_hash(tmp_path / "out") == BASE.hash
     assert not [path for path in tmp_path.iterdir() if path.name.startswith(".")], "the temporary folder is gone"
+
+
+@pytest.mark.usefixtures("child_is_here")
+def test_a_version_that_is_known_to_be_old_needs_consent(home: Home, tmp_path: Path) -> None:
+    class Agrees(Reporter):
+        def confirm(self, question: str) -> bool:
+            return True
+
+    add_versions(home, 5, (3, 5))
+    database = open_database(home.database, factories.NOW)
+    database.run("INSERT INTO marks VALUES (?, 18)", (swarm_key(MISSED_STEP, RECIPE.swarm_id),))
+    database.close()
+    refused = p2prl(home, "export", str(tmp_path / "out"))
+    assert refused.exit_code == 2 and "version 18" in refused.output and "--version 5" in refused.output
+    assert export.export(home, export.ExportRequest(folder=tmp_path / "out"), Agrees()).step == 5
+    assert p2prl(home, "export", str(tmp_path / "named"), "--version", "5").exit_code == 0
 
 
 @pytest.mark.usefixtures("child_is_here")

@@ -13,7 +13,7 @@ from p2prl.leadership import duty
 from p2prl.node.public.public_page import nodes_of
 from p2prl.node.public.swarm_news import ask_for_pace
 from p2prl.node.status.peer_rows import peer_rows
-from tests.sim.programs import health, scenario, versions_in
+from tests.sim.programs import health, roll_back, scenario, versions_in
 from tests.sim.scenarios import Continue, Pace
 from tests.sim.swarm import founder_of, play
 
@@ -117,5 +117,27 @@ def test_the_list_of_helpers_reaches_workers_whose_neighbours_are_all_workers():
         founder = swarm.lives[0].context
         founder.helpers.sign(founder_of(swarm.scenario.seed), founder.unix(), accept=[swarm.places[8].peer])
         assert await swarm.until(lambda: all(life.context.helpers.accepted for life in swarm.lives.values()), 60)
+
+    play(crowd(), program)
+
+
+def test_a_resting_node_notes_how_far_the_run_is_ahead_also_after_a_rollback():
+    async def program(swarm):
+        leader = swarm.lives[0].stores.versions
+        assert await swarm.until(lambda: leader.head.step, 300)
+        early = leader.head_id
+        assert await swarm.until(lambda: resting(swarm), 900, 5.0)
+        life = [*resting(swarm).values()][-1]
+        life.context.pause.pause("")  # This keeps the leader from calling it.
+        table = life.stores.versions.table
+        for _ in range(2):
+            await asyncio.sleep(90)
+            assert leader.head.step - 2 <= table.missed_step() <= leader.head.step
+            assert not leader.table.missed_step()
+            roll_back(swarm, early)
+        for other in swarm.lives.keys() - {0}:
+            swarm.lives[other].context.pause.pause("")
+        life.context.pause.resume()
+        assert await swarm.until(lambda: not table.missed_step(), 300, 5.0)
 
     play(crowd(), program)
