@@ -98,7 +98,8 @@ def test_the_gradient_of_a_helper_that_is_revoked_in_a_step_is_not_used(has_arri
         sign(swarm, revoke=(2,))
         assert members_of(swarm, await versions_in(swarm, 60)) == {0, 3}
 
-    play(swarm_with_helpers(), program)
+    # Members of one speed would finish together, and the step would end as soon as the helper's gradient is there.
+    play(swarm_with_helpers(replace(PACE, speeds=(1.0, 1.0, 1.1, 0.9, 1.0))), program)
 
 
 def test_58_a_helper_that_forges_is_barred_until_it_is_revoked_under_any_roster_leader_and_recipe():
