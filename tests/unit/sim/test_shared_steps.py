@@ -232,10 +232,11 @@ def test_a_member_that_gets_no_work_frees_its_trainer_until_its_next_trial(monke
 
 def test_four_equal_gpus_with_a_new_recipe_double_the_batch_and_keep_it_fresh():
     case = sharing.CASES["4x4090"]
-    trace = sharing.simulate(case, committee=4, num_versions=12)
-    timed = trace.chain[sharing.WARM_UP :]
+    traces = [sharing.simulate(case, committee=4, num_versions=12, seed=seed) for seed in range(3)]
+    timed = [step for trace in traces for step in trace.chain[sharing.WARM_UP :]]
     assert all(29 <= len(step.groups) <= 35 for step in timed)
-    assert fmean(step.age_mean for step in timed) <= 1.5 and sharing.speed_up(case, trace) >= 2.3
+    assert fmean(step.age_mean for step in timed) <= 1.5  # One run's mean varies by about 0.1.
+    assert all(sharing.speed_up(case, trace) >= 2.3 for trace in traces)
 
 
 def test_a_run_that_counts_rows_ends_early_with_a_scored_version():
