@@ -44,6 +44,12 @@ def test_an_imagined_gpu_and_a_model_of_another_folder(tmp_path: Path) -> None:
     assert code == 0 and "a GPU with 12.0 GB" in text and "both stay on the GPU" in text
 
 
+def test_a_card_without_room_for_both_takes_turns(tmp_path: Path) -> None:
+    folder = make(tmp_path / "model", hidden_size=2048, intermediate_size=8192, num_hidden_layers=32)
+    code, text = p2prl(tmp_path, "plan", "qwen-five-tasks", "--model", f"folder:{folder}", "--gpu-memory", "8GB")
+    assert code == 0 and "take turns on the GPU" in text and "both stay" not in text, text
+
+
 def test_a_plan_for_two_imagined_gpus(tmp_path: Path) -> None:
     words = ("plan", "addition", "--model", f"folder:{make(tmp_path / 'model')}", "--gpu-memory", "24GB")
     code, text = p2prl(tmp_path, *words, "--gpus", "2")
