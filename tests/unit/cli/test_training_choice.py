@@ -146,7 +146,10 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     assert "LoRA of rank 4" in result.output, result.exception
     made = recipes.load(tmp_path / "mine.toml")
     hub = recipes.find("smollm2-sums")[0]
-    assert (made.learner, made.sampling) == (hub.learner, hub.sampling)
+    learner = hub.learner.model_copy(
+        update={"micro_batch_tokens": 8192}
+    )  # A shipped recipe keeps its size, and its id.
+    assert (made.learner, made.sampling) == (learner, hub.sampling)
 
 
 @pytest.mark.slow

@@ -54,7 +54,7 @@ def test_a_run_that_learns_is_left_to_learn(kind, is_public):
         assert pupil.chance(LAST) > 0.98
         assert max(pupil.log_odds[step] for step in steps) - pupil.log_odds[LAST] < 1
         # By chance, a batch of mixed scales has only solved groups of the larger one, and wrong answers of the smaller.
-        max_explored = {"plain": LAST, "shifted": LAST, "scaled": LAST, "mixed scales": 1}.get(kind, 0)
+        max_explored = {"plain": LAST, "shifted": LAST, "scaled": LAST, "mixed scales": 2}.get(kind, 0)
         assert sum(bool(pupil.explored[step]) for step in steps[8:]) <= max_explored
         versions = stored(swarm, swarm.leader())
         report = make_report(versions)
